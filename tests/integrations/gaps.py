@@ -2,6 +2,7 @@
 
 from crdtpubsub import Node, SyncNode
 from crdtpubsub._protocol.engine.effects import GapCause
+from tests.support.internals import core_of
 
 
 def signal_gap(
@@ -9,5 +10,5 @@ def signal_gap(
     cause: GapCause = GapCause.PAUSE,
     clients: dict[str, list[str]] | None = None,
 ) -> None:
-    core = (node._node if isinstance(node, SyncNode) else node)._runtime.core
+    core = core_of(node)
     core.transaction(core.clients.signal_gap, lambda _: None, cause, clients)

@@ -41,7 +41,7 @@ def send(number):
 @contextmanager
 def _node():
     with SyncNode.from_env() as node, node.subscribe("events") as events:
-        yield lambda: events.get(timeout=WAIT_S).data
+        yield node, lambda: events.get(timeout=WAIT_S).data
 
 
 @contextmanager
@@ -53,7 +53,11 @@ def _django():
         layer = ChannelLayer(secret_key="key")
         channel = runner.run(layer.new_channel())
         runner.run(layer.group_add("events", channel))
-        yield lambda: runner.run(asyncio.wait_for(layer.receive(channel), WAIT_S))["number"]
+
+        def receive():
+            return runner.run(asyncio.wait_for(layer.receive(channel), WAIT_S))["number"]
+
+        yield SyncNode.shared(), receive
         runner.run(layer.close())
 
 
@@ -66,8 +70,8 @@ def _socketio():
             data = json.loads(emits.get(timeout=WAIT_S).data)["data"]
             return data[0] if isinstance(data, list) else data  # depends on the version
 
-        yield receive
+        yield node, receive
 
 
 RECEIVERS: Final = {"node": _node, "django": _django, "socketio": _socketio}
-"""Context managers that yield a function, which returns the next number."""
+"""Context managers that yield their node, and a function that returns the next number."""

@@ -2,15 +2,12 @@
 
 import asyncio
 import inspect
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from importlib.util import find_spec
 
 import pytest
 
 pytest.importorskip("broadcaster", reason="broadcaster is not installed: pip install -e '.[dev]'")
-
-from contextlib import AsyncExitStack
 
 from broadcaster import Broadcast
 
@@ -29,7 +26,7 @@ pytestmark = pytest.mark.net
 NAMES = ["room", "", "a*b", "line\nbreak", "x" * 300]
 
 
-def broadcast_on(backend: Backend) -> Broadcast:
+def broadcast_on(backend):
     if "backend" in inspect.signature(Broadcast).parameters:
         return Broadcast(backend=backend)
     made = Broadcast("memory://")  # the fork, as in the guide
@@ -38,7 +35,7 @@ def broadcast_on(backend: Backend) -> Broadcast:
 
 
 @asynccontextmanager
-async def broadcasts(*names: str) -> AsyncIterator[list[Broadcast]]:
+async def broadcasts(*names):
     made = [broadcast_on(Backend(name=name)) for name in names]
     async with AsyncExitStack() as stack:
         for name, one in zip(names, made, strict=True):
@@ -49,7 +46,7 @@ async def broadcasts(*names: str) -> AsyncIterator[list[Broadcast]]:
 
 
 @async_test
-async def test_messages_reach_subscribers_in_other_processes() -> None:
+async def test_messages_reach_subscribers_in_other_processes():
     async with broadcasts("a", "b") as (a, b):
         for name in NAMES:
             for text in ("first", "again, after unsubscribing"):
@@ -61,7 +58,7 @@ async def test_messages_reach_subscribers_in_other_processes() -> None:
 
 
 @async_test
-async def test_each_subscriber_gets_its_own_data() -> None:
+async def test_each_subscriber_gets_its_own_data():
     async with broadcasts("a") as (a,), a.subscribe("room") as one, a.subscribe("room") as two:
         await a.publish("room", {"items": [1]})
         for reader in (one, two):
@@ -71,7 +68,7 @@ async def test_each_subscriber_gets_its_own_data() -> None:
 
 
 @async_test
-async def test_first_message_arrives_although_its_process_disconnects() -> None:
+async def test_first_message_arrives_although_its_process_disconnects():
     async with broadcasts("a") as (a,), a.subscribe("room") as messages:
         for number in range(3):
             async with broadcasts(f"script {number}") as (script,):
@@ -81,11 +78,11 @@ async def test_first_message_arrives_although_its_process_disconnects() -> None:
 
 
 @async_test
-async def test_overlapping_first_subscribers_all_receive() -> None:
+async def test_overlapping_first_subscribers_all_receive():
     """`Broadcast.subscribe` keeps only one of them if the backend's `subscribe` suspends."""
     subscribed = asyncio.Barrier(4)
 
-    async def receive(broadcast: Broadcast) -> str:
+    async def receive(broadcast):
         async with broadcast.subscribe("room") as messages:
             await subscribed.wait()
             return (await messages.get()).message
@@ -110,7 +107,7 @@ async def test_backend_that_cannot_find_its_broadcast_warns_and_delivers(
 
 
 @async_test
-async def test_removed_subscriber_joins_again() -> None:
+async def test_removed_subscriber_joins_again():
     async with broadcasts("a") as (a,), a.subscribe("room") as messages:
         scope = (await Node.shared(name="a")).scope("broadcaster")
         assert await scope.del_channel("room") == 1
@@ -120,7 +117,7 @@ async def test_removed_subscriber_joins_again() -> None:
 
 
 @async_test
-async def test_given_node_or_scope_is_used_and_stays_open() -> None:
+async def test_given_node_or_scope_is_used_and_stays_open():
     async with Node() as node:
         mine = node.scope("mine")
         for backend, scope in (
@@ -134,11 +131,11 @@ async def test_given_node_or_scope_is_used_and_stays_open() -> None:
         with pytest.raises(ConfigError, match=r"combined with node options.*cluster"):
             Backend(node=node, cluster="shop")
         with pytest.raises(ConfigError, match="a Node or a Scope, got 7"):
-            Backend(node=7)  # type: ignore[arg-type]
+            Backend(node=7)
 
 
 @async_test
-async def test_publisher_that_finds_no_other_backend_warns_once(caplog) -> None:
+async def test_publisher_that_finds_no_other_backend_warns_once(caplog):
     async with broadcasts("web") as (web,):
         async with broadcasts("task") as (task,):
             await task.publish("empty room", "hello")
@@ -155,7 +152,7 @@ async def test_publisher_that_finds_no_other_backend_warns_once(caplog) -> None:
 
 
 @async_test
-async def test_publisher_warns_again_after_it_has_reached_somebody(caplog) -> None:
+async def test_publisher_warns_again_after_it_has_reached_somebody(caplog):
     async with Node() as node:
         backend = Backend(node=node)
         for warnings in (1, 2):
@@ -168,7 +165,7 @@ async def test_publisher_warns_again_after_it_has_reached_somebody(caplog) -> No
 
 
 @async_test
-async def test_gaps_are_logged_once(caplog) -> None:
+async def test_gaps_are_logged_once(caplog):
     async with broadcasts("a") as (a,), a.subscribe("room") as messages:
         for text in ("first", "second"):
             signal_gap(await Node.shared(name="a"))
@@ -179,7 +176,7 @@ async def test_gaps_are_logged_once(caplog) -> None:
 
 @pytest.mark.usefixtures("no_pipes", "fixed_timeouts")
 @async_test
-async def test_warning_about_a_skipped_peer_names_only_the_new_channel(caplog) -> None:
+async def test_warning_about_a_skipped_peer_names_only_the_new_channel(caplog):
     async with broadcasts("a", "b") as (a, _), a.subscribe("old"), AsyncExitStack() as stack:
         async with stalled(await Node.shared(name="b")):
             await stack.enter_async_context(a.subscribe("new"))
@@ -210,14 +207,14 @@ async def test_cancelled_first_subscriber_does_not_affect_the_second(monkeypatch
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")  # its use of pydantic
 @pytest.mark.usefixtures("crdtpubsub_cluster")
 @async_test
-async def test_recipe_for_fastapi_websocket_pubsub() -> None:
+async def test_recipe_for_fastapi_websocket_pubsub():
     if find_spec("fastapi_websocket_pubsub") is None:
         pytest.skip("its fork replaces broadcaster, so test_versions.py runs this")
     received, one, other = asyncio.Queue(), {}, {}
     for worker in (one, other):
         exec(programs("examples/recipes/broadcaster.md")["pubsub.py"], worker)
 
-    async def receive(_subscription: object, data: object) -> None:
+    async def receive(_subscription, data):
         received.put_nowait(data)
 
     await other["endpoint"].subscribe(["news"], receive)
@@ -230,13 +227,11 @@ async def test_recipe_for_fastapi_websocket_pubsub() -> None:
 
 
 @async_test
-async def test_publisher_waits_for_a_slow_process_and_for_no_subscriber(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_publisher_waits_for_a_slow_process_and_for_no_subscriber(monkeypatch):
     monkeypatch.setattr("crdtpubsub._runtime.clients.mailbox.MAX_PENDING_BYTES", 2_000_000)
     next_published = Backend.next_published
 
-    async def read_slowly(backend: Backend) -> object:
+    async def read_slowly(backend):
         await asyncio.sleep(0.002)  # the work
         return await next_published(backend)
 
@@ -245,6 +240,6 @@ async def test_publisher_waits_for_a_slow_process_and_for_no_subscriber(
     async with broadcasts("a", "b") as (a, b), b.subscribe("rows") as unread:
         for text in texts:
             await a.publish("rows", text)
-        assert a._backend._scope.node.stats().counters["waited_for_reader"]
+        assert (await Node.shared(name="a")).stats().counters["waited_for_reader"]
         async with asyncio.timeout(WAIT_S):
             assert [(await unread.get()).message for _ in texts] == texts

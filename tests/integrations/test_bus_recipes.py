@@ -4,7 +4,6 @@ import asyncio
 import json
 import signal
 from importlib.util import find_spec
-from pathlib import Path
 
 import pytest
 
@@ -22,7 +21,7 @@ pytestmark = [pytest.mark.net, pytest.mark.nightly]
 
 @pytest.mark.skipif(not find_spec("litestar"), reason="litestar is not installed")
 @async_test
-async def test_litestar(tmp_path: Path) -> None:
+async def test_litestar(tmp_path):
     save_programs("examples/recipes/litestar.md", tmp_path)
     async with workers(2, ("uvicorn", "board:app", "--port", "{port}"), tmp_path) as (one, two):
         async with asyncio.timeout(WAIT_S), connect(f"ws://127.0.0.1:{one.port}/news") as socket:
@@ -34,7 +33,7 @@ async def test_litestar(tmp_path: Path) -> None:
 
 
 @async_test
-async def test_mcp(tmp_path: Path) -> None:
+async def test_mcp(tmp_path):
     mcp = pytest.importorskip("mcp")
     save_programs("examples/recipes/mcp.md", tmp_path)
     async with workers(2, ("uvicorn", "notes:app", "--port", "{port}"), tmp_path) as (one, two):

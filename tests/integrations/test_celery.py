@@ -4,9 +4,7 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from pathlib import Path
 from typing import Final
 
 import pytest
@@ -20,7 +18,7 @@ pytestmark = [pytest.mark.net, pytest.mark.nightly, needs_unix("fork")]
 
 
 @pytest.fixture(autouse=True)
-def needs_celery() -> None:
+def needs_celery():
     pytest.importorskip("celery", reason="celery is not installed: pip install -e '.[nightly]'")
 
 
@@ -71,7 +69,7 @@ IN_CHILD: Final = "signals.worker_process_init.connect(start_node)\n"
 
 
 @contextmanager
-def worker(directory: Path, tasks: str, *options: str) -> Iterator[subprocess.Popen[bytes]]:
+def worker(directory, tasks, *options):
     (directory / "broker").mkdir()
     (directory / "tasks.py").write_text(TASKS + tasks)
     # `python -m celery` cannot restart itself.
@@ -91,7 +89,7 @@ def worker(directory: Path, tasks: str, *options: str) -> Iterator[subprocess.Po
                 os.killpg(process.pid, signal.SIGKILL)
 
 
-def check_burst_and_goodbye(node: SyncNode, news) -> None:
+def check_burst_and_goodbye(node, news):
     received = [news.get(timeout=WAIT_S).data for _ in range(COUNT)]
     assert [number for number, _, _ in received] == [*range(COUNT)]
     _, sender, _ = received[0]
@@ -108,7 +106,7 @@ def check_burst_and_goodbye(node: SyncNode, news) -> None:
     ],
     ids=["first use", "node in the parent", "node in the child", "node in both"],
 )
-def test_recycled_child_publishes_in_its_shutdown_signal(setup: str, tmp_path: Path) -> None:
+def test_recycled_child_publishes_in_its_shutdown_signal(setup, tmp_path):
     with (
         SyncNode() as node,
         node.subscribe("news") as news,
@@ -141,7 +139,7 @@ def say_goodbye(**_):
         ("prefork", "return open('running', 'w').close()", "", "burst()"),
     ],
 )
-def test_restart_by_sighup(pool, task, after_signal, at_shutdown, tmp_path: Path) -> None:
+def test_restart_by_sighup(pool, task, after_signal, at_shutdown, tmp_path):
     tasks = RESTARTED.format(task=task, after_signal=after_signal, at_shutdown=at_shutdown)
     with (
         SyncNode() as node,

@@ -2,8 +2,7 @@
 
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
-from typing import Any, Final
+from typing import Final
 
 import pytest
 
@@ -31,7 +30,7 @@ print(all(node.id in asyncio.run(layer.new_channel()) for layer in layers))
 
 
 @pytest.fixture(autouse=True)
-def _shared_nodes() -> Iterator[None]:
+def _shared_nodes():
     with other_shared_nodes():
         yield
 
@@ -45,13 +44,13 @@ def _shared_nodes() -> Iterator[None]:
     ],
     ids=lambda parts: parts[-1],
 )
-def integration(request: pytest.FixtureRequest) -> Callable[..., Any]:
+def integration(request):
     library, module, name = request.param
     pytest.importorskip(library, reason=f"{library} is not installed: pip install -e '.[dev]'")
     return getattr(pytest.importorskip(f"crdtpubsub.{module}"), name)
 
 
-def test_shared_node_reaches_the_cluster_of_the_integration(integration) -> None:
+def test_shared_node_reaches_the_cluster_of_the_integration(integration):
     with SyncNode(LOOPBACK, cluster="shop") as seed:
         options = {"seeds": [seed.endpoint], "cluster": "shop"}
         integration(**options)
@@ -63,7 +62,7 @@ def test_shared_node_reaches_the_cluster_of_the_integration(integration) -> None
         assert SyncNode.shared(name="explicit").peers() == ()
 
 
-def test_integration_after_the_shared_node_raises(integration) -> None:
+def test_integration_after_the_shared_node_raises(integration):
     node = SyncNode.shared()
     with pytest.raises(ConfigError, match="already running without the cluster of"):
         integration(cluster="shop")
@@ -71,14 +70,14 @@ def test_integration_after_the_shared_node_raises(integration) -> None:
     assert SyncNode.shared().id == node.id
 
 
-def test_settings_that_repeat_the_environment_may_come_later(integration, monkeypatch) -> None:
+def test_settings_that_repeat_the_environment_may_come_later(integration, monkeypatch):
     monkeypatch.setenv("CRDTPUBSUB_CLUSTER", "shop")
     node = SyncNode.shared()
     integration(cluster="shop")
     assert SyncNode.shared().id == node.id
 
 
-def test_different_settings_make_the_shared_node_raise(integration) -> None:
+def test_different_settings_make_the_shared_node_raise(integration):
     integration(cluster="shop")
     integration(cluster="blog")
     with pytest.raises(ConfigError, match="different connection settings"):
@@ -86,14 +85,14 @@ def test_different_settings_make_the_shared_node_raise(integration) -> None:
     assert SyncNode.shared(cluster="blog").healthy
 
 
-def test_private_cluster_keeps_the_shared_node_isolated(integration) -> None:
+def test_private_cluster_keeps_the_shared_node_isolated(integration):
     integration(cluster="shop")
     with private_cluster():
         assert SyncNode.shared().id != SyncNode.shared(cluster="shop").id
 
 
 @pytest.mark.slow
-def test_settings_of_django_apply_before_the_layer_is_used_and_on_a_taken_port() -> None:
+def test_settings_of_django_apply_before_the_layer_is_used_and_on_a_taken_port():
     pytest.importorskip("channels", reason="channels is not installed: pip install -e '.[dev]'")
     with SyncNode(LOOPBACK, cluster="shop") as worker:
         command = [sys.executable, "-c", DJANGO, worker.endpoint]

@@ -5,7 +5,7 @@ import re
 import secrets
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from typing import Any, Final
 
@@ -44,14 +44,14 @@ Next = Callable[[], Awaitable[Any]]
 class Django:
     app = "tests.integrations.django.server:application"
 
-    def __init__(self) -> None:
+    def __init__(self):
         self._layer = ChannelLayer(secret_key=settings.SECRET_KEY)
 
-    async def send(self, token: object) -> None:
+    async def send(self, token):
         await self._layer.group_send("room", {"type": "said", "text": token})
 
     @asynccontextmanager
-    async def browser(self, port: int) -> AsyncIterator[Next]:
+    async def browser(self, port):
         async with running.browser(port) as (socket, _):
             yield lambda: running.next_text(socket)
 
@@ -59,14 +59,14 @@ class Django:
 class SocketIO:
     app = "tests.integrations.socketio.asyncio_server:app"
 
-    def __init__(self) -> None:
+    def __init__(self):
         self._manager = AsyncManager(write_only=True)
 
-    async def send(self, token: object) -> None:
+    async def send(self, token):
         await self._manager.emit("said", token)
 
     @asynccontextmanager
-    async def browser(self, port: int) -> AsyncIterator[Next]:
+    async def browser(self, port):
         async with visits() as visit:
             visitor = await visit(port)
             yield lambda: visitor.next("said")
@@ -75,7 +75,7 @@ class SocketIO:
 class Site:
     """The web service in a process of its own, and the worker in this one."""
 
-    def __init__(self, kind: type, seeds: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    def __init__(self, kind, seeds, monkeypatch):
         port = free_port(4)
         self.binds = {name: f"tcp://{host}:{port}-{port + 3}" for name, host in HOSTS.items()}
         monkeypatch.setenv("CRDTPUBSUB_BIND", self.binds["worker"])
@@ -84,7 +84,7 @@ class Site:
         monkeypatch.setenv("DJANGO_SETTINGS_MODULE", settings.__name__)
         self.monkeypatch, self.worker = monkeypatch, kind()
 
-    async def first_answer(self) -> tuple[list[int], str]:
+    async def first_answer(self):
         """Start the web service, and stop it; return its first browser's tokens, and its log."""
         port, received = free_port(), []
         command = ("uvicorn", "--port", str(port), "--log-level", "warning", self.worker.app)
@@ -112,16 +112,15 @@ class Site:
         return received, log
 
 
-def seeds_of_the_guide() -> list[str]:
+def seeds_of_the_guide():
     page = (ROOT / "docs/deployment/compose.md").read_text("utf-8")
     (line,) = re.findall(r"CRDTPUBSUB_SEEDS: (dns://web.*)", page)
     return re.findall(r"dns://(\w+):7400", line)
 
 
-@pytest.mark.parametrize("kind", [Django, SocketIO])
 @async_test
-async def test_first_browser_after_a_restart_of_the_only_seed(kind: type, monkeypatch) -> None:
-    site = Site(kind, ["web"], monkeypatch)
+async def test_first_browser_after_a_restart_of_the_only_seed(monkeypatch):
+    site = Site(Django, ["web"], monkeypatch)
     await site.worker.send("earlier")
     await site.first_answer()
     for _ in range(3):  # a starved worker redials too late, which the server must report

@@ -3,7 +3,6 @@
 import asyncio
 import os
 from asyncio.subprocess import PIPE
-from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
@@ -46,7 +45,7 @@ os._exit(0)
 """
 
 
-async def distant_address(stack: AsyncExitStack) -> tuple[str, str]:
+async def distant_address(stack):
     """Return an address to bind, and the one to advertise, which leads there with the delay."""
     port = free_port()
     line = await stack.enter_async_context(Line(port, round_trip_s=ROUND_TRIP_S))
@@ -54,7 +53,7 @@ async def distant_address(stack: AsyncExitStack) -> tuple[str, str]:
 
 
 @asynccontextmanager
-async def distant_nodes(count: int = 2) -> AsyncIterator[list[Node]]:
+async def distant_nodes(count=2):
     async with AsyncExitStack() as stack:
         made: list[Node] = []
         for bind, advertise in [await distant_address(stack) for _ in range(count)]:
@@ -65,7 +64,7 @@ async def distant_nodes(count: int = 2) -> AsyncIterator[list[Node]]:
 
 
 @async_test
-async def test_django_gets_its_confirmations(caplog: pytest.LogCaptureFixture) -> None:
+async def test_django_gets_its_confirmations(caplog):
     async with distant_nodes() as (here, there):
         ann = there.client("ann")
         await ann.join("room", wait="all")
@@ -81,19 +80,19 @@ async def test_django_gets_its_confirmations(caplog: pytest.LogCaptureFixture) -
 
 
 @async_test
-async def test_survey_adds_the_round_trip_to_its_timeout() -> None:
+async def test_survey_adds_the_round_trip_to_its_timeout():
     async with distant_nodes() as (here, _):
         reports = await survey_nodes(here, ROUND_TRIP_S / 2, same_host=True, census=False)
         assert [report.reply is not None for report in reports] == [True, True]
 
 
 @async_test
-async def test_handler_answers_before_the_removal_that_it_has_requested() -> None:
+async def test_handler_answers_before_the_removal_that_it_has_requested():
     async with distant_nodes() as (here, there), there.subscribe("admin") as requests:
         sockets = Channels(by_token, node=here)
 
         @sockets.on("quit")
-        async def ask_for_removal(_push: object) -> object:
+        async def ask_for_removal(_push):
             return (await here.request("admin", "remove eve", timeout=WAIT_S)).data
 
         async with Raw(sockets, "eve") as eve:
@@ -107,28 +106,28 @@ async def test_handler_answers_before_the_removal_that_it_has_requested() -> Non
 
 
 @async_test
-async def test_django_channel_with_a_second_reader_loses_its_direct_member_on_a_busy_site() -> None:
-    async def add_consumers() -> None:
+async def test_django_channel_with_a_second_reader_loses_its_direct_member_on_a_busy_site():
+    async def add_consumers():
         while True:
             tasks.create_task(layer.group_add("hall", await layer.new_channel()))
             await asyncio.sleep(0.02)  # so that the peer always lacks the latest join
 
     async with distant_nodes() as (here, there), asyncio.TaskGroup() as tasks:
-        layer = ChannelLayer(node=here)
+        scope = here.scope("site")
+        layer = ChannelLayer(node=scope)
         await layer.group_add("room", "page")
         await layer.send("page", {"type": "hello"})
         await layer.receive("page")
-        scope = (await layer._ready()).scope
         await until(lambda: scope.count(f"{GROUP_OF_DIRECT}room") == 1)
         adding = tasks.create_task(add_consumers())
-        reading = tasks.create_task(ChannelLayer(node=there).receive("page"))
+        reading = tasks.create_task(ChannelLayer(node=there.scope("site")).receive("page"))
         await until(lambda: scope.count(f"{GROUP_OF_DIRECT}room") == 0)
         adding.cancel()
         reading.cancel()
 
 
 @async_test
-async def test_closed_topic_of_a_sharded_scope_loses_a_user_that_no_worker_serves() -> None:
+async def test_closed_topic_of_a_sharded_scope_loses_a_user_that_no_worker_serves():
     async with distant_nodes() as made:
         here, there = (node.scope("s", sharded=True) for node in made)
         eve = there.client("eve")
@@ -140,7 +139,7 @@ async def test_closed_topic_of_a_sharded_scope_loses_a_user_that_no_worker_serve
 
 
 @async_test
-async def test_unread_request_follows_its_key_although_a_third_node_delays_the_goodbye() -> None:
+async def test_unread_request_follows_its_key_although_a_third_node_delays_the_goodbye():
     async with distant_nodes(3) as (caller, closing, third):
         old, new, guest = await asyncio.gather(
             joined(closing, "old", "jobs"),
@@ -162,7 +161,7 @@ async def test_unread_request_follows_its_key_although_a_third_node_delays_the_g
 
 
 @async_test
-async def test_open_writer_is_known_to_all_although_its_node_had_a_backlog() -> None:
+async def test_open_writer_is_known_to_all_although_its_node_had_a_backlog():
     async with (
         distant_nodes() as (here, there),
         Streams(here) as writing,
@@ -180,7 +179,7 @@ async def test_open_writer_is_known_to_all_although_its_node_had_a_backlog() -> 
 
 
 @async_test
-async def test_rq_job_that_ends_at_once_waits_for_its_acknowledgement() -> None:
+async def test_rq_job_that_ends_at_once_waits_for_its_acknowledgement():
     async with AsyncExitStack() as stack:
         (bind, line), (job_bind, job_line) = [await distant_address(stack) for _ in range(2)]
         node = await stack.enter_async_context(Node(bind, advertise=line, wait_for_peers=False))

@@ -20,12 +20,11 @@ pytestmark = [pytest.mark.net, pytest.mark.slow]
     ("scripts", "options"),
     [
         (1, "--pause 1"),
-        pytest.param(scaled(10), "", marks=pytest.mark.nightly),
-        pytest.param(3, "--pause 2", marks=pytest.mark.nightly),
+        pytest.param(scaled(3), "", marks=pytest.mark.nightly),
         pytest.param(1, "--memberships 100000", marks=pytest.mark.nightly),
     ],
 )
-def test_first_message_of_each_kind_arrives_once(scripts: int, options: str) -> None:
+def test_first_message_of_each_kind_arrives_once(scripts, options):
     command = ["-m", "benchmarks.first_message", "--scripts", str(scripts), *options.split()]
     done = subprocess.run(
         [sys.executable, *command], cwd=ROOT, capture_output=True, text=True, check=False

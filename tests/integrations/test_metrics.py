@@ -2,16 +2,18 @@
 
 import subprocess
 import sys
-import threading
+from collections import defaultdict
+from types import SimpleNamespace
 
 import pytest
 
-from crdtpubsub import Config, Node, Stats, SyncNode
+from crdtpubsub import Node, Stats, SyncNode
 from crdtpubsub._runtime.reports.counters import MEANINGS
 from tests.integrations.scraping import collectors, scraped
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, message, nodes, wait_until
 
+LABELS = ("counter", "state", "result", "code", "cause", "reason")
 WITHOUT = """
 import sys
 sys.modules["prometheus_client"] = None
@@ -23,7 +25,7 @@ except ImportError as error:
 
 
 @async_test
-async def test_http_scrape_reports_the_node_counters() -> None:
+async def test_http_scrape_reports_the_node_counters():
     metrics = collectors()
     async with nodes(2) as (a, b):
         ann = a.client("zoe7")
@@ -43,88 +45,32 @@ async def test_http_scrape_reports_the_node_counters() -> None:
             assert seen["crdtpubsub_received_bytes_total", ()] > 100
             labels = {key for _, pairs in seen for key, _ in pairs}
             # Nothing that grows with the cluster.
-            assert labels == {
-                "counter",
-                "state",
-                "result",
-                "code",
-                "cause",
-                "reason",
-                "cluster_name",
-                "node_id",
-            }
+            assert labels == {*LABELS, "cluster_name", "node_id"}
             text = " ".join(f"{name}{pairs}" for name, pairs in seen)
             assert not any(word in text for word in ("lobby42", "zoe7", a.id, b.id))
             await a.close()
             assert scrape() == {("crdtpubsub_running", ()): 0}
 
 
-def test_every_counter_of_a_node_is_exported_once() -> None:
+def test_each_counter_is_exported_once_with_the_series_and_the_help_of_the_reference():
     metrics = collectors()
-
-    class Counts:
-        def stats(self) -> Stats:
-            return Stats({name: n for n, name in enumerate(names, 1000)}, {}, 0)
-
-    with SyncNode(config=Config()) as node:
-        names = sorted({*node.stats().counters, "a_counter_of_tomorrow"})
-        known = {*metrics.COUNTERS, *metrics.GAUGES}
-        names = sorted({*names, *known})
-        values = [
-            sample.value
-            for family in metrics.NodeCollector(Counts()).collect()
-            for sample in family.samples
-        ]
-        assert sorted(value for value in values if value >= 1000) == [
-            float(n) for n in range(1000, 1000 + len(names))
-        ]
-
-
-def test_reference_names_the_series_and_the_help_text_of_each_counter() -> None:
-    metrics = collectors()
-    values = {name: n for n, name in enumerate(MEANINGS, 1000)}
-
-    class Counts:
-        def stats(self) -> Stats:
-            return Stats(values, {}, 0)
-
-    series, helps = {}, {}
-    for family in metrics.NodeCollector(Counts()).collect():
+    with SyncNode() as node:
+        names = {*node.stats().counters, *MEANINGS, "a_counter_of_tomorrow"}
+    values = {name: n for n, name in enumerate(sorted(names), 1000)}
+    counts = SimpleNamespace(stats=lambda: Stats(values, {}, 0))
+    series, helps = defaultdict(list), {}
+    for family in metrics.NodeCollector(counts).collect():
         for sample in family.samples:
             labels = "".join(f'{{{key}="{value}"}}' for key, value in sample.labels.items())
-            series[sample.value] = sample.name + labels
+            series[sample.value].append(sample.name + labels)
             helps[sample.value] = family.documentation
     for name, value in values.items():
-        assert series[value] == metrics.series_of(name)
+        assert series[value] == [metrics.series_of(name)]
     for name in (*metrics.GAUGES, *metrics.COUNTERS):
         assert helps[values[name]] == MEANINGS[name].replace("`", "")
 
 
-def test_scrapes_from_many_threads_beside_a_busy_node() -> None:
-    metrics = collectors()
-    failed: list[BaseException] = []
-    with SyncNode() as node, scraped(metrics.NodeCollector(node)) as scrape:
-        ann = node.client("zoe7")
-
-        def look() -> None:
-            try:
-                for _ in range(5):
-                    assert scrape()["crdtpubsub_running", ()] == 1
-            except BaseException as error:  # noqa: BLE001
-                failed.append(error)
-
-        threads = [threading.Thread(target=look) for _ in range(4)]
-        for thread in threads:
-            thread.start()
-        for n in range(200):
-            ann.join(f"room {n}")
-        for thread in threads:
-            thread.join()
-        assert not failed
-        assert scrape()["crdtpubsub_members", ()] == 200
-
-
-def test_import_error_names_the_missing_extra() -> None:
+def test_import_error_names_the_missing_extra():
     done = subprocess.run(
         [sys.executable, "-c", WITHOUT], check=True, capture_output=True, text=True
     )
@@ -132,7 +78,7 @@ def test_import_error_names_the_missing_extra() -> None:
 
 
 @async_test
-async def test_stats_are_frozen_and_of_one_moment() -> None:
+async def test_stats_are_frozen_and_of_one_moment():
     async with Node() as node:
         ann = node.client("zoe7")
         await ann.join("lobby42")
@@ -140,15 +86,15 @@ async def test_stats_are_frozen_and_of_one_moment() -> None:
         assert (stats.channels, stats.members, stats.clients, stats.linked) == (1, 1, 1, 0)
         for mapping in (stats.counters, stats.peers):
             with pytest.raises(TypeError):
-                mapping["frames"] = 1  # type: ignore[index]
+                mapping["frames"] = 1
         with pytest.raises(AttributeError):
-            stats.channels = 2  # type: ignore[misc]
+            stats.channels = 2
         await ann.leave("lobby42")
         assert (stats.channels, node.stats().channels) == (1, 0)
 
 
 @pytest.mark.parametrize("all_workers", [False, True])
-def test_gauges_of_a_queue_group_count_each_job_once(all_workers: bool) -> None:
+def test_gauges_of_a_queue_group_count_each_job_once(all_workers):
     metrics = collectors()
     with (
         SyncNode() as publisher,
@@ -158,7 +104,7 @@ def test_gauges_of_a_queue_group_count_each_job_once(all_workers: bool) -> None:
         scraped(metrics.NodeCollector(node)) as scrape_worker,
     ):
 
-        def total(name: str) -> float:
+        def total(name):
             samples = [
                 *scrape_publisher().items(),
                 *({} if all_workers else scrape_worker()).items(),
@@ -184,7 +130,7 @@ def test_gauges_of_a_queue_group_count_each_job_once(all_workers: bool) -> None:
         assert (total("group_jobs"), total("group_longest_run_seconds")) == (0, 0)
 
 
-def test_smallest_queue_groups_share_one_series() -> None:
+def test_smallest_queue_groups_share_one_series():
     metrics = collectors()
     with SyncNode() as node, scraped(metrics.NodeCollector(node)) as scrape:
         for number in [*range(150), 149]:

@@ -6,7 +6,7 @@ import re
 import signal
 import subprocess
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import pytest
 from msgspec.structs import replace
@@ -34,11 +34,11 @@ needs_promtool = pytest.mark.skipif(
 )
 
 
-def by_pid(samples: Samples, name: str) -> dict[int, float]:
+def by_pid(samples, name):
     return {int(dict(at)["pid"]): value for (x, at), value in samples.items() if x == name}
 
 
-def exposition(node: Node | SyncNode, *, all_workers: bool) -> str:
+def exposition(node, *, all_workers):
     metrics = collectors()
     from prometheus_client import CollectorRegistry, generate_latest  # noqa: PLC0415
 
@@ -48,9 +48,7 @@ def exposition(node: Node | SyncNode, *, all_workers: bool) -> str:
 
 
 @pytest.mark.net
-def test_scrape_reports_each_worker_and_survives_one_that_is_stopped(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_scrape_reports_each_worker_and_survives_one_that_is_stopped(tmp_path, monkeypatch):
     me, metrics = os.getpid(), collectors()
     with (
         worker(tmp_path / 'a"b\\.py', STUCK) as stuck,
@@ -85,7 +83,7 @@ def test_scrape_reports_each_worker_and_survives_one_that_is_stopped(
 
 
 @async_test
-async def test_each_worker_has_the_series_of_a_single_node_and_other_hosts_have_none() -> None:
+async def test_each_worker_has_the_series_of_a_single_node_and_other_hosts_have_none():
     """The scrape runs in the event loop, which it blocks."""
     async with nodes(3) as (a, b, c):
         far = engine_of(a).cluster.peers[c.id]
@@ -93,7 +91,7 @@ async def test_each_worker_has_the_series_of_a_single_node_and_other_hosts_have_
         plain = re.findall(r"^(\w+)(?:\{(.*)\})? ", exposition(a, all_workers=False), re.MULTILINE)
         text = ""
 
-        def both_answer() -> bool:
+        def both_answer():
             nonlocal text
             text = exposition(a, all_workers=True)
             return len(re.findall(r"^crdtpubsub_worker_up.* 1.0$", text, re.MULTILINE)) == 2
@@ -139,7 +137,7 @@ async def test_scrape_shows_the_leader_and_the_browsers_of_each_worker():
     assert not re.search(r"\bann\b", text)
 
 
-def test_wrong_flag_and_unstarted_node() -> None:
+def test_wrong_flag_and_unstarted_node():
     with pytest.raises(ConfigError, match="all_workers must be True or False, got 'yes'"):
         collectors().NodeCollector(Node(), all_workers="yes")
     assert exposition(Node(), all_workers=True).endswith("\ncrdtpubsub_running 0.0\n")
@@ -148,7 +146,7 @@ def test_wrong_flag_and_unstarted_node() -> None:
 # ---------------------------------------------------------------- promtool
 
 
-def promtool(*arguments: str | Path, stdin: str = "") -> None:
+def promtool(*arguments, stdin=""):
     done = subprocess.run(
         ["promtool", *arguments], input=stdin, capture_output=True, text=True, check=False
     )
@@ -186,9 +184,7 @@ FAULTS: Final = {
 @needs_promtool
 @pytest.mark.parametrize("all_workers", [False, True])
 @async_test
-async def test_promtool_accepts_a_scrape_and_each_fault_raises_its_alert(
-    tmp_path: Path, all_workers: bool
-) -> None:
+async def test_promtool_accepts_a_scrape_and_each_fault_raises_its_alert(tmp_path, all_workers):
     async with nodes(2) as (node, peer), Election(node, "cron") as election:
         await election.won(timeout=30)
         await node.client().join("mail", queue="senders")
@@ -207,7 +203,7 @@ async def test_promtool_accepts_a_scrape_and_each_fault_raises_its_alert(
     scrape = re.findall(r"^(crdtpubsub_(?!counted).*) (\S+)$", text, re.MULTILINE)
     healthy = {series: f"{float(value):.0f}x10" for series, value in scrape}
 
-    def case(changed: dict[str, str], *firing: str) -> dict[str, Any]:
+    def case(changed, *firing):
         series = [{"series": name, "values": x} for name, x in (healthy | changed).items()]
         expected = [{"labels": f'{{alertname="{alert}"}}', "value": 1} for alert in firing]
         query = 'count by (alertname) (ALERTS{alertstate="firing"})'
@@ -220,7 +216,7 @@ async def test_promtool_accepts_a_scrape_and_each_fault_raises_its_alert(
         if all_workers or part != "crdtpubsub_worker_up":
             cases.append(case({next(name for name in healthy if part in name): values}, alert))
 
-    def other_node(cluster: str, node_id: str, *, linked: int, leads: int) -> dict[str, str]:
+    def other_node(cluster, node_id, *, linked, leads):
         return {
             f'crdtpubsub_node_info{{job="b",cluster_name="{cluster}",node_id="{node_id}"}}': "1x10",
             'crdtpubsub_peers_linked{job="b"}': f"{linked}x10",

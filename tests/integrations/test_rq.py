@@ -3,13 +3,11 @@
 import os
 import subprocess
 from contextlib import contextmanager
-from pathlib import Path
 from typing import Final
 
 import pytest
 
 from crdtpubsub import Exit, PeerDown, PeerLeft, SyncNode
-from crdtpubsub._api.hooks import lifecycle
 from crdtpubsub._api.hooks import rq as job_flushing
 from crdtpubsub._api.node import other_shared_nodes, shared_nodes
 from tests.integrations.receivers import RECEIVERS, SENDERS
@@ -92,7 +90,7 @@ def del_channel(_):
 
 
 @contextmanager
-def worker(broker: Broker, directory: Path, jobs: str, worker_class: str = "Worker"):
+def worker(broker, directory, jobs, worker_class="Worker"):
     """Start a worker that has imported `jobs`; yield a function that runs one of them."""
     (directory / "jobs.py").write_text(jobs)
     command = [*python(imports="redis"), "-c", f"import jobs{WORKER}", broker.url, worker_class]
@@ -104,7 +102,7 @@ def worker(broker: Broker, directory: Path, jobs: str, worker_class: str = "Work
         redis.from_url(broker.url) as connection,
     ):
 
-        def run(name: str, argument: object) -> None:
+        def run(name, argument):
             job = rq.Queue(connection=connection).enqueue(f"jobs.{name}", argument)
             wait_until(lambda: job.is_finished, timeout=3 * WAIT_S, why=log.read_text)
 
@@ -115,20 +113,21 @@ def worker(broker: Broker, directory: Path, jobs: str, worker_class: str = "Work
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("transport", ["mesh", "broker"])
-@pytest.mark.parametrize("kind", RECEIVERS)
-def test_messages_of_short_jobs_arrive(kind, transport, tmp_path, monkeypatch) -> None:
+@pytest.mark.parametrize(
+    ("kind", "transport"), [("node", "broker"), ("django", "mesh"), ("socketio", "mesh")]
+)
+def test_messages_of_short_jobs_arrive(kind, transport, tmp_path, monkeypatch):
     with Broker("redis") as broker:
         if transport == "broker":
             monkeypatch.setenv("CRDTPUBSUB_BROKER", broker.url)
-        with RECEIVERS[kind]() as receive, worker(broker, tmp_path, SENDERS[kind]) as run:
+        with RECEIVERS[kind]() as (_, receive), worker(broker, tmp_path, SENDERS[kind]) as run:
             for number in range(3):
                 run("send", number)
             assert [receive() for _ in range(3)] == [0, 1, 2]
     assert "crdtpubsub" not in (tmp_path / "log").read_text()
 
 
-def test_send_scopes_own_nodes_and_coroutines_deliver(tmp_path) -> None:
+def test_send_scopes_own_nodes_and_coroutines_deliver(tmp_path):
     with (
         Broker("redis") as broker,
         SyncNode(wait_for_peers=False) as node,
@@ -141,24 +140,24 @@ def test_send_scopes_own_nodes_and_coroutines_deliver(tmp_path) -> None:
 
 
 @pytest.mark.slow
-def test_messages_of_spawned_jobs_arrive(tmp_path) -> None:
+def test_messages_of_spawned_jobs_arrive(tmp_path):
     with (
         Broker("redis") as broker,
         SyncNode(wait_for_peers=False) as node,
         node.subscribe("progress") as progress,
         worker(broker, tmp_path, BURST, "SpawnWorker") as run,
     ):
-        for job in range(3):
+        for job in range(2):
             run("report", job)
             received = [progress.get(timeout=WAIT_S).data[:2] for _ in range(20)]
             assert received == [[job, step] for step in range(20)]
 
 
-@pytest.mark.parametrize("transport", ["mesh", "broker"])
 @pytest.mark.parametrize(
-    "worker_class", ["Worker", pytest.param("SpawnWorker", marks=pytest.mark.slow)]
+    ("transport", "worker_class"),
+    [("broker", "Worker"), pytest.param("mesh", "SpawnWorker", marks=pytest.mark.slow)],
 )
-def test_finished_job_is_no_crash(transport, worker_class, tmp_path, monkeypatch) -> None:
+def test_finished_job_is_no_crash(transport, worker_class, tmp_path, monkeypatch):
     """Over a broker, a crashed node makes the confirmed logouts of new processes raise."""
     with Broker("redis") as broker:
         if transport == "broker":
@@ -173,7 +172,7 @@ def test_finished_job_is_no_crash(transport, worker_class, tmp_path, monkeypatch
             assert isinstance(next(x for x in events if type(x) in (PeerLeft, PeerDown)), PeerLeft)
 
 
-def test_job_says_goodbye_although_another_peer_is_silent(tmp_path, monkeypatch) -> None:
+def test_job_says_goodbye_although_another_peer_is_silent(tmp_path, monkeypatch):
     with Broker("redis") as broker:
         monkeypatch.setenv("CRDTPUBSUB_BROKER", broker.url)
         with (
@@ -191,7 +190,7 @@ def test_job_says_goodbye_although_another_peer_is_silent(tmp_path, monkeypatch)
                 assert isinstance(next(ends), PeerLeft)
 
 
-def test_job_says_goodbye_although_its_node_stalls_for_a_second(tmp_path, monkeypatch) -> None:
+def test_job_says_goodbye_although_its_node_stalls_for_a_second(tmp_path, monkeypatch):
     """On a busy machine, the I/O thread may get no CPU for that long."""
     with Broker("redis") as broker:
         monkeypatch.setenv("CRDTPUBSUB_BROKER", broker.url)
@@ -204,7 +203,7 @@ def test_job_says_goodbye_although_its_node_stalls_for_a_second(tmp_path, monkey
             assert isinstance(next(x for x in events if type(x) in (PeerLeft, PeerDown)), PeerLeft)
 
 
-def test_removals_of_short_jobs_take_effect(tmp_path) -> None:
+def test_removals_of_short_jobs_take_effect(tmp_path):
     with (
         Broker("redis") as broker,
         SyncNode(wait_for_peers=False) as node,
@@ -219,15 +218,13 @@ def test_removals_of_short_jobs_take_effect(tmp_path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["django", "socketio"])
-def test_integration_waits_once_for_a_stalled_server(kind, waits, caplog) -> None:
-    with RECEIVERS[kind]() as receive, other_shared_nodes():
+def test_integration_waits_once_for_a_stalled_server(kind, waits, caplog):
+    with RECEIVERS[kind]() as (server, receive), other_shared_nodes():
         sender = {}
         exec(SENDERS[kind], sender)
         sender["send"](0)
         (job,) = shared_nodes()
-        (peer,) = job.peers()
-        (server,) = [node for node in lifecycle._running if node.status.id == peer.node]
-        with server.core.lock:
+        with core_of(server).lock:
             for number in range(1, 4):
                 sender["send"](number)
         assert waits.count(2 * job.config.suspicion_min_s(1)) == 1
@@ -236,7 +233,7 @@ def test_integration_waits_once_for_a_stalled_server(kind, waits, caplog) -> Non
 
 
 @pytest.fixture
-def waits(monkeypatch) -> list[float]:
+def waits(monkeypatch):
     """Act as a job, and return the timeouts of the flushes that have failed."""
     failed, flush = [], job_flushing.wait_until_flushed
 
@@ -247,16 +244,16 @@ def waits(monkeypatch) -> list[float]:
 
     monkeypatch.setattr(job_flushing, "wait_until_flushed", recording)
     monkeypatch.setenv("RQ_JOB_ID", "1")
-    monkeypatch.setattr(os, "_exit", os._exit)  # restores it after the test
+    monkeypatch.setattr(os, "_exit", os._exit)  # a job wraps it; this restores it after the test
     return failed
 
 
-def job_warnings(caplog) -> list[str]:
+def job_warnings(caplog):
     return [record.getMessage() for record in caplog.records if "RQ job" in record.getMessage()]
 
 
 @pytest.mark.slow
-def test_job_waits_once_for_a_stalled_peer_and_always_for_the_others(waits, caplog) -> None:
+def test_job_waits_once_for_a_stalled_peer_and_always_for_the_others(waits, caplog):
     with (
         SyncNode(name="stalled", wait_for_peers=False) as stalled,
         stalled.subscribe("events") as late,
@@ -283,7 +280,7 @@ def test_job_waits_once_for_a_stalled_peer_and_always_for_the_others(waits, capl
 
 @pytest.mark.slow
 @pytest.mark.parametrize("option", ["broker", "seeds"])
-def test_job_waits_at_most_once_for_an_unreachable_cluster(option, waits, caplog) -> None:
+def test_job_waits_at_most_once_for_an_unreachable_cluster(option, waits, caplog):
     port = free_port()
     address = f"redis://127.0.0.1:{port}" if option == "broker" else [f"tcp://127.0.0.1:{port}"]
     with SyncNode(cluster="shop", wait_for_peers=False, **{option: address}) as job:

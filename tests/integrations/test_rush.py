@@ -3,7 +3,6 @@
 import asyncio
 import gc
 import json
-from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from typing import Final
 
@@ -11,7 +10,7 @@ import pytest
 
 pytest.importorskip("websockets", reason="websockets is not installed: pip install -e '.[dev]'")
 
-from websockets.asyncio.client import ClientConnection, connect
+from websockets.asyncio.client import connect
 
 from crdtpubsub import Node
 from crdtpubsub.asgi import Channels
@@ -42,16 +41,14 @@ def _no_garbage_collection():
     gc.enable()
 
 
-async def rush(
-    application: str, path: str, visit: Callable[[ClientConnection, str], Awaitable[None]]
-) -> None:
+async def rush(application, path, visit):
     """Connect all browsers to four workers, and keep them connected until all visits end."""
     command = [application if ":" in part else part for part in UVICORN]
     async with workers(4, command) as started, AsyncExitStack() as stack:
         node = await Node.shared()
         stack.push_async_callback(node.close)
 
-        async def browse(number: int) -> None:
+        async def browse(number):
             url = f"ws://127.0.0.1:{started[number % 4].port}{path}?room{number}"
             socket = await connect(url, open_timeout=WAIT_S, ping_interval=None)
             stack.callback(socket.transport.abort)
@@ -64,11 +61,11 @@ async def rush(
 
 
 @async_test
-async def test_each_django_consumer_gets_its_first_message(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_each_django_consumer_gets_its_first_message(monkeypatch):
     monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "tests.integrations.django.settings")
     layer = ChannelLayer()
 
-    async def visit(socket: ClientConnection, room: str) -> None:
+    async def visit(socket, room):
         await socket.recv()
         await layer.group_send(room, {"type": "said", "text": room})
         assert json.loads(await socket.recv()) == room
@@ -77,10 +74,10 @@ async def test_each_django_consumer_gets_its_first_message(monkeypatch: pytest.M
 
 
 @async_test
-async def test_each_browser_gets_the_first_message_to_its_topic() -> None:
+async def test_each_browser_gets_the_first_message_to_its_topic():
     channels = Channels(authorize)
 
-    async def visit(socket: ClientConnection, room: str) -> None:
+    async def visit(socket, room):
         await socket.send(json.dumps(["1", "1", room, "phx_join", {"name": room}]))
         assert json.loads(await socket.recv())[4]["status"] == "ok"
         await channels.publish(room, {"text": room})

@@ -49,41 +49,41 @@ def application(environ, start_response):
 
 
 @pytest.fixture(scope="module", autouse=True)
-def _needs_uwsgi() -> None:
+def _needs_uwsgi():
     if not Path(UWSGI).exists():
         pytest.skip("pyuwsgi is not installed: pip install -e '.[dev]'")
 
 
-def output_of(option: str) -> str:
+def output_of(option):
     done = subprocess.run([UWSGI, option], capture_output=True, text=True, check=False)
     return done.stdout.strip()
 
 
 class Server:
-    def __init__(self, directory: Path, port: int, process: subprocess.Popen[bytes]) -> None:
+    def __init__(self, directory, port, process):
         self.directory, self.port, self.process = directory, port, process
 
-    def log(self) -> str:
+    def log(self):
         return (self.directory / "log").read_text()
 
-    def workers(self) -> dict[int, int]:
+    def workers(self):
         """Return the number of lock files that each worker had open in the application's hook."""
         return {int(x.stem): int(x.read_text()) for x in self.directory.glob("*.worker")}
 
-    def wait_for_workers(self, count: int) -> None:
-        def have_started() -> bool:
+    def wait_for_workers(self, count):
+        def have_started():
             assert self.process.poll() is None, self.log()
             # Until it accepts requests, a worker misses the master's signal to stop.
             return len(self.workers()) == self.log().count('running "print:ready"') == count
 
         wait_until(have_started, timeout=3 * WAIT_S, why=self.log_with_stacks)
 
-    def log_with_stacks(self) -> str:
+    def log_with_stacks(self):
         self.process.send_signal(signal.SIGPWR)
         wait_until(lambda: "most recent call first" in self.log(), why=self.log)
         return self.log()
 
-    def call(self, code: str) -> str:
+    def call(self, code):
         """Have a view evaluate `code`."""
         connection = HTTPConnection("127.0.0.1", self.port, timeout=3 * WAIT_S)
         try:
@@ -95,7 +95,7 @@ class Server:
 
 
 @contextmanager
-def uwsgi(directory: Path, setup: str, *options: str):
+def uwsgi(directory, setup, *options):
     """Start a server whose application runs `setup` at import, and wait for all its workers."""
     (directory / "shop.py").write_text(APPLICATION.format(setup=setup))
     port = free_port()
@@ -104,10 +104,7 @@ def uwsgi(directory: Path, setup: str, *options: str):
         process = subprocess.Popen(
             [*command, "--need-app", "--die-on-term", ANNOUNCE_WORKERS, *options],
             cwd=directory,
-            env={
-                **os.environ,
-                "PYTHONPATH": str(ROOT),
-            },
+            env={**os.environ, "PYTHONPATH": str(ROOT)},
             stdin=subprocess.DEVNULL,
             stderr=log,
             start_new_session=True,
@@ -123,10 +120,12 @@ def uwsgi(directory: Path, setup: str, *options: str):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", RECEIVERS)
-def test_workers_send_after_the_master_did(kind: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "kind", ["django", *[pytest.param(x, marks=pytest.mark.nightly) for x in ("node", "socketio")]]
+)
+def test_workers_send_after_the_master_did(kind, tmp_path):
     setup = f"{SENDERS[kind]}\nsend(0)"
-    with RECEIVERS[kind]() as receive, uwsgi(tmp_path, setup, "--master", "-T") as server:
+    with RECEIVERS[kind]() as (_, receive), uwsgi(tmp_path, setup, "--master", "-T") as server:
         assert [server.call(f"send({number})") for number in range(1, 7)] == ["done"] * 6
         assert sorted([receive() for _ in range(7)]) == [*range(7)]
         server.process.terminate()
@@ -137,14 +136,14 @@ def test_workers_send_after_the_master_did(kind: str, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("options", ["--master", "", "--master --py-call-uwsgi-fork-hooks"])
 def test_workers_release_the_node_of_the_master_before_the_hook_of_the_application(
-    options: str, tmp_path: Path
-) -> None:
+    options, tmp_path
+):
     with uwsgi(tmp_path, "node = SyncNode.shared()", "-T", *options.split()) as server:
         forked = {pid: n for pid, n in server.workers().items() if pid != server.process.pid}
         assert set(forked.values()) == {0}
 
 
-def test_application_may_replace_the_hook(tmp_path: Path) -> None:
+def test_application_may_replace_the_hook(tmp_path):
     setup = """
 node = SyncNode.shared()
 node.publish("events", "master", confirm=10)
@@ -163,7 +162,7 @@ uwsgi.post_fork_hook = started
         assert events.get(timeout=WAIT_S).data == "worker"
 
 
-def test_locks_of_a_worker_forget_the_waiting_threads_of_the_master(tmp_path: Path) -> None:
+def test_locks_of_a_worker_forget_the_waiting_threads_of_the_master(tmp_path):
     """The node's own threads wait in this way. A worker that finds their remains can crash."""
     setup = """
 import threading
@@ -187,7 +186,7 @@ for _ in range(4):
 
 
 @pytest.mark.slow
-def test_busy_node_of_the_master_does_not_hang_new_workers(tmp_path: Path) -> None:
+def test_busy_node_of_the_master_does_not_hang_new_workers(tmp_path):
     setup = """
 import sys, time
 from functools import partial
@@ -221,7 +220,7 @@ handler.call_soon(partial(keep_busy, handler._soon.append))
 
 
 @pytest.mark.slow
-def test_node_pauses_for_a_c_fork_below_a_python_frame_but_not_for_os_fork(tmp_path: Path) -> None:
+def test_node_pauses_for_a_c_fork_below_a_python_frame_but_not_for_os_fork(tmp_path):
     """`pyuwsgi` forks in this way, because a Python script calls the server."""
     setup = """
 import ctypes, time
@@ -260,7 +259,7 @@ Path("ran").write_text(str(ran))
 
 
 @pytest.mark.slow
-def test_fork_waits_for_a_thread_that_is_about_to_end(tmp_path: Path) -> None:
+def test_fork_waits_for_a_thread_that_is_about_to_end(tmp_path):
     setup = """
 import threading, time
 
@@ -276,7 +275,7 @@ threading.Thread(target=finish, args=[time.monotonic() + 0.1]).start()
 
 
 @pytest.mark.slow
-def test_master_can_fork_after_its_interpreter_has_ended(tmp_path: Path) -> None:
+def test_master_can_fork_after_its_interpreter_has_ended(tmp_path):
     options = "--master", "-T", "--exec-as-user-atexit=touch ended"
     with uwsgi(tmp_path, "SyncNode.shared()", *options) as server:
         server.call("None")
@@ -285,7 +284,7 @@ def test_master_can_fork_after_its_interpreter_has_ended(tmp_path: Path) -> None
     assert (tmp_path / "ended").exists()
 
 
-def test_warning_names_the_option_that_enables_threads(tmp_path: Path) -> None:
+def test_warning_names_the_option_that_enables_threads(tmp_path):
     with uwsgi(tmp_path, "", "--master") as server:
         if "threads support is disabled" not in server.log():
             pytest.skip("this uWSGI always enables threads")

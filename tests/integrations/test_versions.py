@@ -5,7 +5,6 @@ import subprocess
 import sys
 import tomllib
 import venv
-from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
@@ -34,7 +33,7 @@ TOOLS: Final = (
         ("import crdtpubsub.socketio", "python-socketio", "5.9.0"),
     ],
 )
-def test_import_names_the_oldest_version(statement, package, older, tmp_path: Path) -> None:
+def test_import_names_the_oldest_version(statement, package, older, tmp_path):
     pytest.importorskip(package.removeprefix("python-"))
     metadata = tmp_path / f"{package.replace('-', '_')}-{older}.dist-info/METADATA"
     metadata.parent.mkdir()
@@ -46,14 +45,14 @@ def test_import_names_the_oldest_version(statement, package, older, tmp_path: Pa
     assert f"needs {package} {OLDEST[package]} or later, got {older}" in ran.stderr
 
 
-def installs_packages(test: Callable[..., None]) -> Callable[..., None]:
+def installs_packages(test):
     """Mark a test that builds an environment of its own."""
     for mark in pytest.mark.net, pytest.mark.timeout(900), pytest.mark.outside, pytest.mark.nightly:
         test = mark(test)
     return test
 
 
-def run_daily_tests(prefix: Path, packages: list[str], tests: list[str], **environ: str) -> None:
+def run_daily_tests(prefix, packages, tests, **environ):
     """Install packages for the Python in `prefix`, and run tests of the integrations with it."""
     python = str(prefix / "bin/python")
     pip = [sys.executable, "-m", "pip", "--python", python, "install", "-q", "--no-compile"]
@@ -71,7 +70,7 @@ def run_daily_tests(prefix: Path, packages: list[str], tests: list[str], **envir
 
 
 @installs_packages
-def test_integrations_pass_with_the_oldest_frameworks(tmp_path: Path) -> None:
+def test_integrations_pass_with_the_oldest_frameworks(tmp_path):
     venv.create(tmp_path, symlinks=True)
     pins = [f"{name}=={oldest}.*" for name, oldest in OLDEST.items()]
     fork = "fastapi-websocket-pubsub"  # installs a fork of broadcaster
@@ -79,7 +78,7 @@ def test_integrations_pass_with_the_oldest_frameworks(tmp_path: Path) -> None:
 
 
 @installs_packages
-def test_integrations_pass_with_eager_tasks(tmp_path: Path) -> None:
+def test_integrations_pass_with_eager_tasks(tmp_path):
     venv.create(tmp_path / "venv", symlinks=True)
     packages = ["broadcaster", "channels", "fastapi", "itsdangerous", "python-socketio", "quart"]
     tests = ["asgi", "django", "socketio", "test_broadcaster.py"]
@@ -87,6 +86,6 @@ def test_integrations_pass_with_eager_tasks(tmp_path: Path) -> None:
 
 
 @installs_packages
-def test_hosts_pass_with_rq_2(tmp_path: Path) -> None:
+def test_hosts_pass_with_rq_2(tmp_path):
     venv.create(tmp_path, symlinks=True)
     run_daily_tests(tmp_path, ["rq==2.*", "channels", "python-socketio"], ["test_rq.py"])

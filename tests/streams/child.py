@@ -11,10 +11,9 @@ from pathlib import Path
 from typing import Any
 
 from crdtpubsub import DrainError
-from crdtpubsub.streams import StreamError, Streams, Writer, directory, handover, reader, store
-from crdtpubsub.streams.service import StreamService
-from tests.streams.helpers import WAIT_S, held, new_node
-from tests.streams.planted import plant
+from crdtpubsub.streams import StreamError, Writer, directory, handover, reader, store
+from tests.streams.helpers import WAIT_S, Inspected, held, new_node
+from tests.streams.planted import lose_live_pages, plant
 from tests.support.forking import python
 
 
@@ -52,8 +51,8 @@ class Child:
 
 
 class Commands:
-    def __init__(self, streams: Streams) -> None:
-        self.streams, self.scope = streams, streams._service.scope
+    def __init__(self, streams: Inspected) -> None:
+        self.streams, self.scope = streams, streams.scope
         self.writers: dict[str, Writer] = {}
         self.readers: list[dict[str, Any]] = []
         self.tasks: list[asyncio.Task[None]] = []
@@ -122,15 +121,14 @@ class Commands:
 async def main(seed: int, keeps: bool, bug: str, options: dict[str, Any]) -> None:
     if bug:
         plant(bug)
-    rng, publish = random.Random(seed), StreamService._publish
     # Small pages and lost live messages make the rare paths common.
     store.PAGE_BYTES, reader.QUIET_S = 4096, 0.5
+    lose_live_pages(random.Random(seed))
     handover.PATIENCE_S = 5 if bug else WAIT_S  # for a busy machine
-    StreamService._publish = lambda *args, **kwargs: rng.random() < 0.1 or publish(*args, **kwargs)
     node = new_node(**options)
     print(node.id, flush=True)
     line = await asyncio.to_thread(sys.stdin.readline)
-    async with node, Streams(node, keep_copies=keeps, keep_s=3600) as streams:
+    async with node, Inspected(node, keep_copies=keeps, keep_s=3600) as streams:
         commands = Commands(streams)
         while (command := json.loads(line or '["exit"]'))[0] not in ("exit", "drain"):
             print(json.dumps(await getattr(commands, command[0])(*command[1:])), flush=True)

@@ -3,13 +3,13 @@
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
-from typing import Any, Final
-
-import pytest
+from typing import Any, Final, Self
 
 from crdtpubsub import Node
 from crdtpubsub.streams import Entry, StreamError, Streams
 from crdtpubsub.streams.directory import KEEPERS, PREFIX
+from crdtpubsub.streams.service import StreamService
+from crdtpubsub.streams.store import StreamLog
 from tests.support import waiting
 
 WAIT_S: Final = 60.0
@@ -21,27 +21,44 @@ def new_node(kind: type = Node, **options: Any) -> Any:
     return kind.from_env(**options)
 
 
-async def meet(streams: Streams, keepers: int) -> None:
-    await streams._service.scope.wait_for(KEEPERS, keepers, timeout=WAIT_S)
+class Inspected(Streams):
+    """A block that shows its node, and the service that stores the node's streams."""
+
+    def __init__(self, node: Node, **options: Any) -> None:
+        super().__init__(node, **options)
+        self.node = node
+
+    async def __aenter__(self) -> Self:
+        await super().__aenter__()
+        self.service = await StreamService.of(self.node)
+        self.scope = self.service.scope
+        return self
+
+    def log(self, name: str) -> StreamLog:
+        return self.service.store.logs[PREFIX + name]
+
+
+async def meet(streams: Inspected, keepers: int) -> None:
+    await streams.scope.wait_for(KEEPERS, keepers, timeout=WAIT_S)
 
 
 @asynccontextmanager
 async def cluster(
     count: int, node_options: dict[str, Any] | None = None, **options: Any
-) -> AsyncIterator[list[Streams]]:
+) -> AsyncIterator[list[Inspected]]:
     async with AsyncExitStack() as stack:
         made = []
         for _ in range(count):
             node = await stack.enter_async_context(new_node(**node_options or {}))
-            made.append(await stack.enter_async_context(Streams(node, **options)))
+            made.append(await stack.enter_async_context(Inspected(node, **options)))
         for streams in made:
             await meet(streams, count if options.get("keep_copies", True) else 0)
         yield made
 
 
-def held(streams: Streams) -> dict[str, int]:
+def held(streams: Inspected) -> dict[str, int]:
     """The progress of each stream there: its entries, plus one if it has ended."""
-    return {x.channel.removeprefix(PREFIX): x.progress for x in streams._service.store.snapshot()}
+    return {x.channel.removeprefix(PREFIX): x.progress for x in streams.service.store.snapshot()}
 
 
 async def write(streams: Streams, name: str, items: Any) -> list[str]:
@@ -60,13 +77,8 @@ async def outcome(entries: AsyncIterator[Entry]) -> tuple[list[Any], str]:
     return data, "finished"
 
 
-@pytest.fixture(autouse=True)
-def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("crdtpubsub.streams.handover.PATIENCE_S", WAIT_S)
-
-
 async def task(node, name, items, keepers=0, **options):
-    async with Streams(node, keep_copies=False, **options) as streams:
+    async with Inspected(node, keep_copies=False, **options) as streams:
         await meet(streams, keepers)
         await write(streams, name, items)
     return streams

@@ -2,10 +2,12 @@
 
 import inspect
 import textwrap
+from random import Random
 
 from crdtpubsub.streams import Writer
 from crdtpubsub.streams.copies import Copies
 from crdtpubsub.streams.reader import Reader
+from crdtpubsub.streams.service import StreamService
 
 BUGS = {
     "reader skips a gap": (Reader, "_accept", ">= 0:", ">= -99:"),
@@ -30,3 +32,9 @@ def plant(bug: str) -> None:
     assert source.count(old) == 1, bug
     exec(source.replace(old, new), method.__globals__, made)
     setattr(cls, name, made[name])
+
+
+def lose_live_pages(rng: Random) -> None:
+    """No bug: readers must fetch what they miss."""
+    publish = StreamService._publish
+    StreamService._publish = lambda *args, **kwargs: rng.random() < 0.1 or publish(*args, **kwargs)

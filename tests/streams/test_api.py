@@ -20,31 +20,26 @@ from crdtpubsub import (
     QueueFullError,
     SyncNode,
 )
-from crdtpubsub.streams import StreamError, Streams, SyncStreams, Writer, directory
-from tests.streams.helpers import (
-    WAIT_S,
-    _patient,  # noqa: F401  (an automatic fixture)
-    cluster,
-    held,
-    meet,
-    new_node,
-    outcome,
-    until,
-    write,
-)
+from crdtpubsub.streams import StreamError, Streams, SyncStreams, directory
+from tests.streams.helpers import WAIT_S, cluster, held, meet, new_node, outcome, until, write
 from tests.support import nodes
 from tests.support.coroutines import async_test
 
 pytestmark = pytest.mark.net
 
 
-async def settled(*all_streams: Streams) -> None:
+async def settled(*all_streams):
     for streams in all_streams:
-        await streams._node.converged(timeout=WAIT_S)
+        await streams.node.converged(timeout=WAIT_S)
+
+
+def used_bytes(streams):
+    (block,) = streams.service.store.blocks
+    return block.used_bytes
 
 
 @async_test
-async def test_readers_before_during_and_after_the_writer() -> None:
+async def test_readers_before_during_and_after_the_writer():
     async with cluster(2, {"codec": Codec.standard()}) as (a, b):
         name, items = "*" * 255, [Decimal(1), None, {"$type": "Decimal", "value": "1"}, b"x"]
         early = asyncio.create_task(outcome(b.read(name)))
@@ -61,12 +56,12 @@ async def test_readers_before_during_and_after_the_writer() -> None:
             assert await outcome(b.read(name, after=cursor)) == (items[at:], "finished")
         await write(a, "empty", [])
         assert await outcome(b.read("empty")) == ([], "finished")
-        assert b._node.channels() == ()
+        assert b.node.channels() == ()
 
 
 @pytest.mark.parametrize("error", [ValueError("\ud800" * 9999), asyncio.CancelledError()])
 @async_test
-async def test_failed_writer_is_reported_after_its_entries(error: BaseException) -> None:
+async def test_failed_writer_is_reported_after_its_entries(error):
     async with cluster(2) as (a, b):
         with pytest.raises(type(error)):  # noqa: PT012
             async with a.writer("s") as writer:
@@ -80,7 +75,7 @@ async def test_failed_writer_is_reported_after_its_entries(error: BaseException)
 
 
 @async_test
-async def test_wrong_cursors(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_wrong_cursors(monkeypatch):
     async with cluster(2) as (a, b):
         (old,) = await write(a, "s", [1])
         assert await outcome(b.read("s", after="")) == ([1], "finished")
@@ -99,9 +94,9 @@ async def test_wrong_cursors(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @async_test
-async def test_second_writer_is_refused() -> None:
+async def test_second_writer_is_refused():
     async with cluster(2) as (a, b), a.writer("s") as writer:
-        await b._service.scope.client("a bystander").join("stream:s")
+        await b.scope.client("a bystander").join("stream:s")
         await settled(b)
         for streams in (a, b):
             with pytest.raises(StreamError, match="has a writer"):
@@ -111,17 +106,17 @@ async def test_second_writer_is_refused() -> None:
 
 
 @async_test
-async def test_writers_that_miss_each_other_are_not_interleaved(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(Writer, "_has_rival", lambda _: asyncio.sleep(0))
+async def test_writers_that_miss_each_other_are_not_interleaved(monkeypatch):
     async with cluster(3) as (a, b, c):
         first, reader = await a.writer("s").__aenter__(), c.read("s")
         await first.append("a")
         await anext(reader)
         await settled(b)
-        await write(b, "s", "bbb")
-        await until(lambda: first._log.dropped)
+        replaced = a.log("s")
+        with monkeypatch.context() as patch:
+            patch.setattr(directory, "is_origin_listed", lambda *_: False)  # as if `a` were hidden
+            await write(b, "s", "bbb")
+        await until(lambda: replaced.dropped)
         for call in (first.append("a"), first.__aexit__(None, None, None)):
             with pytest.raises(StreamError, match="another writer"):
                 await call
@@ -130,7 +125,7 @@ async def test_writers_that_miss_each_other_are_not_interleaved(
 
 
 @async_test
-async def test_two_copies_outlive_the_writer_and_then_every_node() -> None:
+async def test_two_copies_outlive_the_writer_and_then_every_node():
     small = {"config": Config(payload_bytes_max=4096)}
     items = [*range(200), b"x" * 2040]
     async with cluster(4, small) as keepers, cluster(1, small, keep_copies=False) as (guest,):
@@ -144,14 +139,14 @@ async def test_two_copies_outlive_the_writer_and_then_every_node() -> None:
                 await meet(keeper, 5)
             await asyncio.gather(*[keeper.__aexit__() for keeper in keepers])
             for keeper in keepers:
-                await keeper._node.close()
+                await keeper.node.close()
             await settled(guest)
             assert await outcome(guest.read("s")) == (items, "finished")
         assert held(guest) == {}
 
 
 @async_test
-async def test_expiry_frees_everything_but_open_streams() -> None:
+async def test_expiry_frees_everything_but_open_streams():
     async with cluster(2, keep_s=0.1) as (a, b):
         async with a.writer("open") as writer:
             await writer.append(1)
@@ -160,15 +155,13 @@ async def test_expiry_frees_everything_but_open_streams() -> None:
             await settled(b)
             assert await outcome(b.read("s", after=cursor, timeout=0)) == ([], "not_found")
             assert (await anext(b.read("open"))).data == 1  # and abandoned
-        for service, block in ((x._service, x._block) for x in (a, b)):
-            await until(lambda x=service: x.scope.channels() == (directory.KEEPERS,))
-            await until(
-                lambda x=service, y=block: (y.used_bytes, x.scope.stats().clients) == (0, 1)
-            )
+        for streams in (a, b):
+            await until(lambda x=streams: x.scope.channels() == (directory.KEEPERS,))
+            await until(lambda x=streams: (used_bytes(x), x.scope.stats().clients) == (0, 1))
 
 
 @async_test
-async def test_stalled_reader_is_told_of_trimming() -> None:
+async def test_stalled_reader_is_told_of_trimming():
     impatient = {"config": Config(resume_s=1.0)}
     async with cluster(2, impatient, max_stream_bytes=67 * 3000) as (a, b):
         slow, too_slow = b.read("s"), b.read("s")
@@ -188,11 +181,11 @@ async def test_stalled_reader_is_told_of_trimming() -> None:
             await anext(b.read("s"))
         rest = b.read("s", after=raised.value.cursor)
         assert await outcome(rest) == ([*range(6000, 9000)], "finished")
-        assert a._block.used_bytes == b._block.used_bytes == 67 * 3000 + 4096
+        assert used_bytes(a) == used_bytes(b) == 67 * 3000 + 4096
 
 
 @async_test
-async def test_limits_refuse_at_once(caplog: pytest.LogCaptureFixture) -> None:
+async def test_limits_refuse_at_once(caplog):
     async with cluster(2, max_bytes=30_000) as (a, b):
         await write(a, "large", [b"x" * 20_000])
         async with a.writer("s") as writer:
@@ -212,31 +205,30 @@ async def test_limits_refuse_at_once(caplog: pytest.LogCaptureFixture) -> None:
 
 
 @async_test
-async def test_job_without_keepers_warns(caplog: pytest.LogCaptureFixture) -> None:
+async def test_job_without_keepers_warns(caplog):
     async with cluster(1, keep_copies=False) as (job,):
         await write(job, "s", [1])
     assert "may end with this process" in caplog.text
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("drain", [False, True])
 @pytest.mark.parametrize(
-    ("keepers", "waves", "warns"),
+    ("keepers", "waves", "warns", "drain"),
     [
-        pytest.param(3, [[0, 1, 2]], True, id="all at once"),
-        pytest.param(2, [[0], [1]], True, id="the copy last"),
-        pytest.param(2, [[1], [0]], True, id="the origin last"),
-        pytest.param(3, [[0, 1]], False, id="a copy remains"),
-        pytest.param(3, [[1, 2]], False, id="the origin remains"),
-        pytest.param(1, [[0]], False, id="a single server"),
+        pytest.param(3, [[0, 1, 2]], True, True, id="all at once"),
+        pytest.param(2, [[0], [1]], True, False, id="the copy last"),
+        pytest.param(2, [[1], [0]], True, True, id="the origin last"),
+        pytest.param(3, [[0, 1]], False, True, id="a copy remains"),
+        pytest.param(3, [[1, 2]], False, False, id="the origin remains"),
+        pytest.param(1, [[0]], False, False, id="a single server"),
     ],
 )
 @async_test
-async def test_last_of_several_keepers_warns(caplog, keepers, waves, warns, drain) -> None:
-    async def stop(streams) -> None:
+async def test_last_of_several_keepers_warns(caplog, keepers, waves, warns, drain):
+    async def stop(streams):
         with suppress(DrainError):  # its peers stop too
-            await (streams._node.drain(timeout=WAIT_S) if drain else streams.__aexit__())
-        await streams._node.close()  # writes the queued log lines
+            await (streams.node.drain(timeout=WAIT_S) if drain else streams.__aexit__())
+        await streams.node.close()  # writes the queued log lines
 
     async with cluster(keepers) as all_streams:
         await write(all_streams[0], "s", [1])
@@ -246,7 +238,7 @@ async def test_last_of_several_keepers_warns(caplog, keepers, waves, warns, drai
 
 
 @async_test
-async def test_cancelled_steps_lose_nothing() -> None:
+async def test_cancelled_steps_lose_nothing():
     async with cluster(2) as (a, b), a.writer("s") as writer:
         cursor = None
         for number in range(12):
@@ -258,7 +250,7 @@ async def test_cancelled_steps_lose_nothing() -> None:
 
 
 @async_test
-async def test_closing_ends_readers_writers_and_the_thread(caplog) -> None:
+async def test_closing_ends_readers_writers_and_the_thread(caplog):
     before = nodes.Resources()
     async with cluster(2) as (a, b):
         writer = await a.writer("s").__aenter__()
@@ -271,18 +263,18 @@ async def test_closing_ends_readers_writers_and_the_thread(caplog) -> None:
         assert await outcome(b.read("s")) == ([1], "failed")
         await until(lambda: "1 open writer(s), such as 'stream:s'" in caplog.text)
         reading = asyncio.create_task(outcome(b.read("other", timeout=None)))
-        await b._node.close()
+        await b.node.close()
         with pytest.raises(ClosedError):
             await reading
     await until(before.no_new_threads)
 
 
 @async_test
-async def test_draining_worker_writes_the_streams_of_its_last_jobs() -> None:
-    async with cluster(2) as (a, b), a._node.subscribe("jobs") as jobs:
-        node, began = a._node, asyncio.Event()
+async def test_draining_worker_writes_the_streams_of_its_last_jobs():
+    async with cluster(2) as (a, b), a.node.subscribe("jobs") as jobs:
+        node, began = a.node, asyncio.Event()
 
-        async def work() -> None:
+        async def work():
             async for job in jobs:
                 async with a.writer(job.data) as writer:
                     began.set()
@@ -302,7 +294,7 @@ async def test_draining_worker_writes_the_streams_of_its_last_jobs() -> None:
 
 @pytest.mark.parametrize("wait", [True, False])
 @async_test
-async def test_drain_hands_over_the_only_copies(wait) -> None:
+async def test_drain_hands_over_the_only_copies(wait):
     entries = [bytes(100_000)] * 10  # many round trips
     async with cluster(1) as (old,):
         for name in "xyz":
@@ -311,26 +303,26 @@ async def test_drain_hands_over_the_only_copies(wait) -> None:
         async with cluster(1) as (new,):
             await meet(old, 2)
             await unfinished.append(1)
-            await old._node.drain(timeout=WAIT_S, wait=wait)
-            await until(lambda: not new._node.peers())
+            await old.node.drain(timeout=WAIT_S, wait=wait)
+            await until(lambda: not new.node.peers())
             assert held(new) == {"x": 11, "y": 11, "z": 11, "open": 2}
             assert await outcome(new.read("open")) == ([1], "failed")
 
 
 @async_test
-async def test_drain_that_times_out_fails_the_open_streams(caplog) -> None:
-    async with cluster(2) as (a, b), a._node.subscribe("jobs") as jobs:
+async def test_drain_that_times_out_fails_the_open_streams(caplog):
+    async with cluster(2) as (a, b), a.node.subscribe("jobs") as jobs:
 
-        async def work() -> None:
+        async def work():
             async for _ in jobs:
                 async with a.writer("s") as writer:
                     await writer.append(1)
                     await asyncio.Event().wait()
 
         working = asyncio.create_task(work())
-        await a._node.publish("jobs", None)
+        await a.node.publish("jobs", None)
         await anext(b.read("s"))
-        await a._node.drain(timeout=8)  # which leaves a second for the hand-over
+        await a.node.drain(timeout=8)  # which leaves a second for the hand-over
         working.cancel()
         await asyncio.wait([working])
         assert await outcome(b.read("s")) == ([1], "failed")
@@ -339,54 +331,55 @@ async def test_drain_that_times_out_fails_the_open_streams(caplog) -> None:
 
 
 @async_test
-async def test_drain_that_times_out_passes_unread_requests_on() -> None:
-    async def work(streams, jobs) -> None:
+async def test_drain_that_times_out_passes_unread_requests_on():
+    async def work(streams, jobs):
         async for job in jobs:
             try:
                 async with streams.writer(job.data):
-                    await until(lambda: streams is b or a._service.store.closing)
+                    await until(lambda: streams is b or a.service.store.closing)
                 await job.reply("done")
             except ClosedError:
                 await job.reply("interrupted")
 
-    async with cluster(2) as (a, b), a._node.subscribe("jobs") as old, asyncio.TaskGroup() as tasks:
+    async with cluster(2) as (a, b), a.node.subscribe("jobs") as old, asyncio.TaskGroup() as tasks:
         tasks.create_task(work(a, old))
-        calls = [b._node.request("jobs", name, timeout=WAIT_S) for name in "xyz"]
+        calls = [b.node.request("jobs", name, timeout=WAIT_S) for name in "xyz"]
         replies = asyncio.gather(*calls, return_exceptions=True)
         await until(lambda: held(a) and old.client.pending == 2)
-        async with b._node.subscribe("jobs") as new:
+        async with b.node.subscribe("jobs") as new:
             tasks.create_task(work(b, new))
             with suppress(DrainError):  # on a busy machine
-                await a._node.drain(timeout=4)
+                await a.node.drain(timeout=4)
             assert [reply.data for reply in (await replies)[1:]] == ["done", "done"]
 
 
 @async_test
-async def test_drain_warns_if_a_hung_keeper_prevents_the_hand_over(caplog) -> None:
+async def test_drain_warns_if_a_hung_keeper_prevents_the_hand_over(caplog):
     async with cluster(2) as (a, b):
         await write(a, "s", [1])
-        with b._service.store.lock, suppress(DrainError):  # stops the thread of `b`
-            await a._node.drain(timeout=1)
+        with b.service.store.lock, suppress(DrainError):  # stops the thread of `b`
+            await a.node.drain(timeout=1)
     assert "before Streams had handed its streams over" in caplog.text
 
 
 @async_test
-async def test_last_job_of_a_draining_worker_reads_live_streams() -> None:
-    async with cluster(2) as (a, b), a._node.subscribe("jobs") as jobs, b.writer("s") as writer:
-        await a._node.publish("jobs", None)
+async def test_last_job_of_a_draining_worker_reads_live_streams():
+    async with cluster(2) as (a, b), a.node.subscribe("jobs") as jobs, b.writer("s") as writer:
+        await a.node.publish("jobs", None)
         early, reader = asyncio.create_task(anext(a.read("s"))), a.read("s")
-        await b._service.scope.wait_for(directory.live_channel(writer._log.epoch), timeout=WAIT_S)
+        live = directory.live_channel(b.log("s").epoch)
+        await b.scope.wait_for(live, timeout=WAIT_S)
         async for _ in jobs:
-            await a._node.drain(timeout=WAIT_S, wait=False)
+            await a.node.drain(timeout=WAIT_S, wait=False)
             late = asyncio.create_task(anext(reader))
-            await until(lambda: reader._listen_until)  # it has caught up
+            await b.scope.wait_for(live, 2, timeout=WAIT_S)  # it has caught up
             await writer.append(1)
             assert (await late).data == 1
             await early
         assert early.result().data == 1
 
 
-def test_blocking_api_with_threads_and_a_fork() -> None:
+def test_blocking_api_with_threads_and_a_fork():
     with new_node(SyncNode) as node, SyncStreams(node) as streams, ThreadPoolExecutor(4) as pool:
         reading = pool.submit(list, streams.read("s"))
         with SyncStreams(node, keep_copies=False) as job, job.writer("s") as writer:
@@ -399,9 +392,9 @@ def test_blocking_api_with_threads_and_a_fork() -> None:
 
 
 @async_test
-async def test_bad_arguments() -> None:
+async def test_bad_arguments():
     async with cluster(1) as (streams,):
-        node = streams._node
+        node = streams.node
         for name in ("keep_s", "keep_copies", "max_stream_bytes", "max_bytes"):
             for value in (None, "1", 0, -1, float("nan"), float("inf"), 10**5000):
                 with pytest.raises(ConfigError, match=name):

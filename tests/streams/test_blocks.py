@@ -2,18 +2,21 @@
 
 import asyncio
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, aclosing, closing
 from itertools import cycle
 
 import pytest
 
 from crdtpubsub import ClosedError, SyncNode
-from crdtpubsub.streams import StreamError, Streams, SyncStreams, copies, handover, service
+from crdtpubsub.names import STREAMS_SCOPE
+from crdtpubsub.streams import StreamError, SyncStreams, copies, handover, service
 from crdtpubsub.streams.copies import Copies, Due
+from crdtpubsub.streams.directory import live_channel
 from crdtpubsub.streams.store import StreamLog
 from tests.streams.helpers import (
     WAIT_S,
-    _patient,  # noqa: F401  (an automatic fixture)
+    Inspected,
     cluster,
     held,
     meet,
@@ -33,7 +36,7 @@ async def test_streams_of_ended_blocks_survive_the_restart_of_all_keepers():
     async with new_node() as worker:
         async with cluster(2):
             tasks = [await task(worker, f"s{n}", [n], keepers=2) for n in range(3)]
-        assert len({x._service for x in tasks}) == 1
+        assert len({x.service for x in tasks}) == 1
         with pytest.raises(ClosedError):
             tasks[0].read("s0")
         async with cluster(1) as (web,):
@@ -42,24 +45,22 @@ async def test_streams_of_ended_blocks_survive_the_restart_of_all_keepers():
             assert await outcome(web.read("s1")) == ([1], "finished")
 
 
-def test_concurrent_blocks_share_one_thread():
+def test_concurrent_blocks_share_one_service():
     def run(number):
         barrier.wait()
         with SyncStreams(node, keep_copies=False) as streams, streams.writer(f"s{number}"):
-            services.add(streams._streams._service)
+            pass
 
-    with new_node(SyncNode) as node:
-        barrier, services = threading.Barrier(8), set()
-        threads = [threading.Thread(target=run, args=(n,)) for n in range(8)]
-        [x.start() for x in threads], [x.join() for x in threads]
-        (only,) = services
-        assert (len(only.store.logs), only.scope.stats().clients) == (8, 9)
+    with new_node(SyncNode) as node, ThreadPoolExecutor(8) as pool:
+        barrier = threading.Barrier(8)
+        list(pool.map(run, range(8)))
+        assert node.scope(STREAMS_SCOPE).stats().clients == 1 + 8  # the service, and the listings
 
 
 @async_test
 async def test_end_of_a_block_affects_no_other_block():
     async with cluster(1) as (server,), server.writer("stays") as stays:
-        async with Streams(server._node) as other:
+        async with Inspected(server.node) as other:
             await other.writer("fails").__aenter__()
             waiting = asyncio.create_task(outcome(other.read("stays", timeout=None)))
             with pytest.raises(StreamError, match="has a writer"):
@@ -68,7 +69,7 @@ async def test_end_of_a_block_affects_no_other_block():
             await waiting
         await stays.append(1)
         assert await outcome(server.read("fails")) == ([], "failed")
-        assert server._service.scope.count("keepers") == 1
+        assert server.scope.count("keepers") == 1
 
 
 @async_test
@@ -76,7 +77,7 @@ async def test_last_keeper_block_hands_over_what_other_blocks_have_left():
     names, entries = [f"s{number}" for number in range(20)], [bytes(200_000)] * 2
     async with new_node() as node, AsyncExitStack() as first, AsyncExitStack() as second:
         for stack in (first, second):
-            server = await stack.enter_async_context(Streams(node))
+            server = await stack.enter_async_context(Inspected(node))
         async with cluster(1, keep_copies=False) as (job,):
             await meet(job, 1)
             for name in names[:10]:
@@ -92,12 +93,19 @@ async def test_last_keeper_block_hands_over_what_other_blocks_have_left():
 
 
 @async_test
-async def test_node_that_closes_with_a_sole_leftover_warns(caplog):
+async def test_node_that_closes_with_a_sole_leftover_warns(caplog, monkeypatch):
+    review, reviewed = Copies.review, set()
+
+    async def record(self, *logs):
+        await review(self, *logs)
+        reviewed.add(self.had_other_keepers)
+
+    monkeypatch.setattr(Copies, "review", record)
     async with new_node() as worker:
         async with cluster(1):
             ended = await task(worker, "s", [1], keepers=1)
-            await until(lambda: ended._service._copies.had_other_keepers)
-        await until(lambda: not ended._service.store.snapshot()[0].has_copy)
+            await until(lambda: True in reviewed)  # a node that never saw a keeper does not warn
+        await until(lambda: not ended.log("s").has_copy)
     await until(lambda: "1 stream(s), such as 'stream:s', end with this node" in caplog.text)
 
 
@@ -119,7 +127,7 @@ async def test_hand_over_goes_on_while_it_progresses_and_sends_whole_streams(mon
         monkeypatch.setattr(copies, "ANSWER_S", WAIT_S)
         async with cluster(1) as (new,):
             await meet(old, 2)
-            await old._node.drain(timeout=WAIT_S)
+            await old.node.drain(timeout=WAIT_S)
             assert held(new) == dict.fromkeys("abcdef", 5)
     assert completed == sorted(completed)
 
@@ -153,15 +161,15 @@ async def test_copies_are_on_different_hosts(monkeypatch):
 
 @async_test
 async def test_draining_job_keeps_its_name_and_can_open_a_block():
-    async with cluster(2) as (a, b), a._node.subscribe("jobs") as jobs:
-        await a._node.publish("jobs", None)
+    async with cluster(2) as (a, b), a.node.subscribe("jobs") as jobs:
+        await a.node.publish("jobs", None)
         async for _ in jobs:
             async with a.writer("s"):
-                await a._node.drain(timeout=WAIT_S, wait=False)
-                await until(lambda: b._service.scope.count("keepers") == 1)
+                await a.node.drain(timeout=WAIT_S, wait=False)
+                await until(lambda: b.scope.count("keepers") == 1)
                 with pytest.raises(StreamError, match="has a writer"):
                     await write(b, "s", [])
-            await task(a._node, "later", [1])
+            await task(a.node, "later", [1])
         assert await outcome(b.read("later")) == ([1], "finished")
 
 
@@ -172,11 +180,11 @@ async def test_closed_reader_never_looks_finished():
         async with aclosing(b.read("s")) as entries:
             await anext(entries)
             waiting = asyncio.create_task(anext(entries))
-            await until(lambda: entries._listen_until)
+            await a.scope.wait_for(live_channel(a.log("s").epoch), timeout=WAIT_S)
         for step in (waiting, anext(entries)):
             with pytest.raises(ClosedError):
                 await step
-        await until(lambda: b._service.scope.stats().clients == 2)
+        await until(lambda: b.scope.stats().clients == 2)
 
 
 def test_blocking_reader_can_be_closed():

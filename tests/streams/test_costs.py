@@ -43,10 +43,12 @@ async def test_reader_reports_nothing_once_it_knows_of_the_end(monkeypatch):
 
 
 @async_test
-async def test_reader_reports_nothing_if_the_copy_on_its_node_has_ended():
+async def test_reader_reports_nothing_if_the_copy_on_its_node_has_ended(monkeypatch):
     async with cluster(2) as (here, there):
         await write(here, "answer", range(3))
         await until(lambda: held(there) == {"answer": 4})
+        reports = record_calls(monkeypatch, Pacing, "on_report")
         entries = there.read("answer")
         await anext(entries)
-        assert not there._service.pacing._readings
+        await write(there, "later", [1])  # its requests follow a report
+        assert reports == []

@@ -59,7 +59,7 @@ project.tasks.answer.apply_async([question], task_id=job)
 TOKENS = [f"t{number}" for number in range(40)]
 
 
-def page_script() -> str:
+def page_script():
     """Adapt the guide's script, so that it logs each token and sets `window.ending`."""
     guide = (ROOT / "docs/guide/streams/fastapi.md").read_text("utf-8")
     script = guide.partition("```js\n")[2].partition("```")[0]

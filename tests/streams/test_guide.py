@@ -5,7 +5,6 @@ import signal
 import subprocess
 import sys
 from contextlib import asynccontextmanager
-from pathlib import Path
 from uuid import uuid4
 
 import pytest
@@ -44,11 +43,11 @@ async def native(job: str, request: Request):
 """
 
 
-def values(text: str, field: str) -> list[str]:
+def values(text, field):
     return [line.partition(": ")[2] for line in text.splitlines() if line.startswith(field)]
 
 
-async def get(port: int, path: str, after: str | None = None) -> str:
+async def get(port, path, after=None):
     headers = {"Last-Event-ID": after} if after else {}
     async with aiohttp.request("GET", f"http://127.0.0.1:{port}{path}", headers=headers) as reply:
         assert reply.status == 200
@@ -57,7 +56,7 @@ async def get(port: int, path: str, after: str | None = None) -> str:
 
 @pytest.mark.slow
 @async_test
-async def test_fastapi_stops_with_an_open_stream_and_the_client_resumes(tmp_path: Path) -> None:
+async def test_fastapi_stops_with_an_open_stream_and_the_client_resumes(tmp_path):
     save_programs("docs/guide/streams/fastapi.md", tmp_path)
     async with workers(2, ("uvicorn", "events:app", "--port", "{port}"), tmp_path) as (one, two):
         assert await get(one.port, "/live") == await get(one.port, "/ready") == ""
@@ -79,7 +78,7 @@ async def test_fastapi_stops_with_an_open_stream_and_the_client_resumes(tmp_path
 
 @pytest.mark.slow
 @async_test
-async def test_fastapis_own_response_resumes_and_outlasts_sigterm(tmp_path: Path) -> None:
+async def test_fastapis_own_response_resumes_and_outlasts_sigterm(tmp_path):
     pytest.importorskip("fastapi.sse")
     save_programs("docs/guide/streams/fastapi.md", tmp_path)
     (tmp_path / "native.py").write_text(NATIVE)
@@ -101,7 +100,7 @@ async def test_fastapis_own_response_resumes_and_outlasts_sigterm(tmp_path: Path
 
 
 @pytest.mark.slow
-def test_the_tests_of_the_testing_page_pass(tmp_path: Path) -> None:
+def test_the_tests_of_the_testing_page_pass(tmp_path):
     pytest.importorskip("httpx2", reason="httpx2 is not installed: pip install -e '.[dev]'")
     save_programs("docs/guide/streams/fastapi.md", tmp_path)
     save_programs("docs/guide/testing.md", tmp_path)
@@ -112,7 +111,7 @@ def test_the_tests_of_the_testing_page_pass(tmp_path: Path) -> None:
 
 
 @asynccontextmanager
-async def job_worker(directory: Path):
+async def job_worker(directory):
     """Run the worker of the FastAPI page, and stop it with SIGTERM."""
     worker = await asyncio.create_subprocess_exec(
         sys.executable, "worker.py", cwd=directory, stderr=asyncio.subprocess.PIPE
@@ -127,12 +126,12 @@ async def job_worker(directory: Path):
 
 @pytest.mark.slow
 @async_test
-async def test_running_and_waiting_jobs_survive_a_restart_of_the_worker(tmp_path: Path) -> None:
+async def test_running_and_waiting_jobs_survive_a_restart_of_the_worker(tmp_path):
     save_programs("docs/guide/streams/fastapi.md", tmp_path)
     async with workers(1, ("uvicorn", "events:app", "--port", "{port}"), tmp_path) as (web,):
         whole = [*[f'{{"percent":{n}}}' for n in range(10, 101, 10)], "finished"]
 
-        async def submit() -> str:
+        async def submit():
             async with aiohttp.request("POST", f"http://127.0.0.1:{web.port}/jobs") as reply:
                 assert reply.status == 200
                 return await reply.json()
@@ -151,7 +150,7 @@ async def test_running_and_waiting_jobs_survive_a_restart_of_the_worker(tmp_path
 @pytest.mark.outside
 @needs_chromium
 @async_test
-async def test_browser_resumes_its_job_after_a_reload(tmp_path: Path) -> None:
+async def test_browser_resumes_its_job_after_a_reload(tmp_path):
     guide = "docs/guide/streams/fastapi.md"
     save_programs(guide, tmp_path)
     script = (ROOT / guide).read_text("utf-8").partition("```js\n")[2].partition("```")[0]
@@ -160,11 +159,11 @@ async def test_browser_resumes_its_job_after_a_reload(tmp_path: Path) -> None:
     async with (
         workers(1, ("uvicorn", "web:app", "--port", "{port}"), tmp_path) as (web,),
         cluster(1) as (streams,),
-        streams._node.subscribe("jobs", queue="workers") as jobs,
+        streams.node.subscribe("jobs", queue="workers") as jobs,
         browser() as chromium,
     ):
         await meet(streams, 2)
-        await streams._node.converged(timeout=WAIT_S)
+        await streams.node.converged(timeout=WAIT_S)
         tab = await chromium.tab(f"http://127.0.0.1:{web.port}/")
         job = await jobs.get(timeout=WAIT_S)
         async with streams.writer(f"job.{job.data}") as writer:
@@ -177,7 +176,7 @@ async def test_browser_resumes_its_job_after_a_reload(tmp_path: Path) -> None:
 
 
 @async_test
-async def test_django_view_sends_heartbeats(tmp_path: Path, monkeypatch) -> None:
+async def test_django_view_sends_heartbeats(tmp_path, monkeypatch):
     save_programs("docs/guide/streams/django.md", tmp_path)
     urls = tmp_path / "urls.py"
     urls.write_text(urls.read_text().replace("HEARTBEAT_S = 15", "HEARTBEAT_S = 0.1"))
@@ -198,7 +197,7 @@ async def test_django_view_sends_heartbeats(tmp_path: Path, monkeypatch) -> None
 
 @pytest.mark.nightly
 @async_test
-async def test_django_with_celery(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_django_with_celery(tmp_path, monkeypatch):
     pytest.importorskip("celery")
     save_programs("docs/guide/streams/django.md", tmp_path)
     (tmp_path / "project.py").write_text(PROJECT)
@@ -206,7 +205,7 @@ async def test_django_with_celery(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "project")
     assert (tmp_path / "urls.py").exists()
 
-    def python(*arguments: str):
+    def python(*arguments):
         return asyncio.create_subprocess_exec(sys.executable, *arguments, cwd=tmp_path)
 
     command = ("uvicorn", "asgi:application", "--lifespan", "on", "--port", "{port}")

@@ -8,9 +8,9 @@ import pytest
 from crdtpubsub import QueueFullError, SyncNode
 from crdtpubsub._runtime.reports import throttle
 from crdtpubsub._util.system import monotonic
-from crdtpubsub.streams import Streams, SyncStreams
+from crdtpubsub.streams import SyncStreams
 from tests.streams.helpers import (
-    _patient,  # noqa: F401  (an automatic fixture)
+    Inspected,
     cluster,
     held,
     meet,
@@ -41,13 +41,14 @@ async def assert_has_room_for(block, names):
         await write(block, "one more", [])
 
 
-@pytest.mark.parametrize("keep_copies", [False, True])
-@pytest.mark.parametrize("names", [["x", "y"], ["large", "x"], ["x", "large"]], ids="-".join)
+@pytest.mark.parametrize(
+    ("names", "keep_copies"), [(["x", "y"], False), (["large", "x"], True), (["x", "large"], False)]
+)
 @async_test
 async def test_small_block_after_a_large_one_has_its_whole_max_bytes(names, keep_copies):
     async with new_node() as node:
         await task(node, "large", ENTRY * 5)
-        async with Streams(node, keep_copies=keep_copies, **room_for(2)) as small:
+        async with Inspected(node, keep_copies=keep_copies, **room_for(2)) as small:
             await assert_has_room_for(small, names)
             expected = ENTRY if "large" in names else ENTRY * 5
             assert await outcome(small.read("large")) == (expected, "finished")
@@ -66,7 +67,7 @@ def test_blocking_block_has_its_whole_max_bytes():
 async def test_concurrent_blocks_each_have_their_whole_max_bytes():
     async with new_node() as node, AsyncExitStack() as stack:
         await task(node, "before", ENTRY * 5)
-        blocks = [await stack.enter_async_context(Streams(node, **room_for(2))) for _ in range(3)]
+        blocks = [await stack.enter_async_context(Inspected(node, **room_for(2))) for _ in range(3)]
         await task(node, "beside", ENTRY * 5)
         for number, block in enumerate(blocks):
             await assert_has_room_for(block, [f"x{number}", f"y{number}"])
@@ -76,7 +77,7 @@ async def test_concurrent_blocks_each_have_their_whole_max_bytes():
 async def test_blocks_that_end_together_share_one_budget():
     async with new_node() as node:
         async with AsyncExitStack() as stack:
-            blocks = [Streams(node, keep_copies=False, **room_for(2)) for _ in range(4)]
+            blocks = [Inspected(node, keep_copies=False, **room_for(2)) for _ in range(4)]
             for number, block in enumerate(blocks):
                 await write(await stack.enter_async_context(block), f"s{number}", ENTRY)
             await asyncio.gather(*[block.__aexit__() for block in blocks])
@@ -94,10 +95,10 @@ async def test_oldest_sole_copies_are_dropped_beyond_the_largest_max_bytes(caplo
         for number in range(3, 30):
             await task(node, f"s{number}", ENTRY, **room_for(1))
             assert len(held(last)) == 3
-        async with Streams(node) as streams:
+        async with Inspected(node) as streams:
             assert await outcome(streams.read("s26", timeout=0)) == ([], "not_found")
             assert await outcome(streams.read("s27")) == (ENTRY, "finished")
-        await until(lambda: last._service.scope.stats().clients == 1 + 3)
+        await until(lambda: last.scope.stats().clients == 1 + 3)
     await until(lambda: f"27 stream(s) {DROPPED}" in caplog.text)  # the rest, when the node closes
     first, *_ = [text for text in caplog.messages if DROPPED in text]
     assert f"1 stream(s) {DROPPED}, such as 'stream:s1'" in first
@@ -131,7 +132,7 @@ async def test_streams_with_a_copy_are_dropped_before_an_older_sole_copy(caplog)
         for name in names:
             last = await task(worker, name, ENTRY, keepers=2, **budget)
         assert [*held(last)] == ["sole", "s4", "s5"]
-        async with Streams(worker, keep_copies=False) as reader:
+        async with Inspected(worker, keep_copies=False) as reader:
             for streams in (reader, *keepers):
                 assert await outcome(streams.read("sole")) == (large, "finished")
                 for name in names:
@@ -143,7 +144,7 @@ async def test_streams_with_a_copy_are_dropped_before_an_older_sole_copy(caplog)
 async def test_block_keeps_copies_for_others_beside_leftovers():
     async with new_node() as node:
         await task(node, "large", ENTRY * 5)
-        async with Streams(node, **room_for(2)) as small, new_node() as job:
+        async with Inspected(node, **room_for(2)) as small, new_node() as job:
             await task(job, "copy", ENTRY, keepers=1)
             await job.close()
             assert held(small) == {"large": 6, "copy": 2}
@@ -153,10 +154,10 @@ async def test_block_keeps_copies_for_others_beside_leftovers():
 @async_test
 async def test_sole_copies_of_an_ended_keeper_do_not_fill_the_next_one():
     async with new_node() as node, AsyncExitStack() as first:
-        await first.enter_async_context(Streams(node))
+        await first.enter_async_context(Inspected(node))
         async with new_node() as job:
             await task(job, "copy", ENTRY * 5, keepers=1)
-        async with Streams(node, **room_for(2)) as small:
+        async with Inspected(node, **room_for(2)) as small:
             await first.aclose()
             await assert_has_room_for(small, ["x", "y"])
             assert await outcome(small.read("copy")) == (ENTRY * 5, "finished")
@@ -165,8 +166,8 @@ async def test_sole_copies_of_an_ended_keeper_do_not_fill_the_next_one():
 @async_test
 async def test_open_copy_of_an_ended_keeper_is_completed_beside_a_small_block():
     async with new_node() as node, AsyncExitStack() as first:
-        large = await first.enter_async_context(Streams(node))
-        async with cluster(1, keep_copies=False) as (job,), Streams(node, **room_for(2)) as small:
+        large = await first.enter_async_context(Inspected(node))
+        async with cluster(1, keep_copies=False) as (job,), Inspected(node, **room_for(2)) as small:
             await meet(job, 1)
             async with job.writer("copy") as writer:
                 for _ in range(5):

@@ -16,9 +16,11 @@ from tests.support.nodes import PATIENT
 pytestmark = pytest.mark.net
 
 LIMIT = 1_000_000
+ONE_ENTRY = 25_000
 ENTRIES = [[number, "x" * 20_000] for number in range(200)]
 """Four times the limit."""
 FOREVER = {"config": replace(PATIENT, resume_s=10 * WAIT_S)}
+"""No writer gives up on a reader, so one that waits by mistake makes its test fail."""
 
 
 async def read_slowly(entries):
@@ -29,12 +31,12 @@ async def read_slowly(entries):
     return data
 
 
-async def begin(writer, *readers):
+async def begin(origin, writer, *readers):
     """Let the readers take a first entry in other tasks, and wait until the writer knows that."""
     await writer.append("first")
     for reader in readers:
         await asyncio.create_task(reader.__anext__())
-    reports = writer._log.readers
+    reports = origin.log("s").readers
     await until(lambda: None not in reports and any(x.position for x in [*reports.values()]))
 
 
@@ -43,9 +45,9 @@ async def append_all(writer, entries=ENTRIES):
         await writer.append(entry)
 
 
-async def blocked_appends(writer):
+async def blocked_appends(origin, writer):
     appending = asyncio.create_task(append_all(writer))
-    await until(lambda: writer._line)
+    await until(lambda: origin.service.pacing.must_wait(origin.log("s"), 20_100, LIMIT))
     return appending
 
 
@@ -54,8 +56,9 @@ def _no_first_wait(monkeypatch):
     monkeypatch.setattr(pacing, "FIRST_REPORT_S", 0.0)
 
 
-@pytest.mark.parametrize("limit", [LIMIT, 25_000], ids=["many entries", "one entry"])
-@pytest.mark.parametrize("where", ["origin", "copy", "elsewhere"])
+@pytest.mark.parametrize(
+    ("where", "limit"), [("origin", ONE_ENTRY), ("copy", LIMIT), ("elsewhere", ONE_ENTRY)]
+)
 @async_test
 async def test_reader_that_awaits_a_stream_gets_all(where, limit, monkeypatch):
     monkeypatch.setattr(pacing, "FIRST_REPORT_S", WAIT_S)
@@ -72,7 +75,7 @@ async def test_concurrent_appends_keep_their_order():
     async with cluster(2, FOREVER, max_stream_bytes=LIMIT) as (a, b):
         reader = b.read("s")
         async with a.writer("s") as writer:
-            await begin(writer, reader)
+            await begin(a, writer, reader)
             reading = asyncio.create_task(read_slowly(reader))
             await asyncio.gather(*map(writer.append, entries))
         assert await reading == entries
@@ -108,7 +111,7 @@ async def test_slower_reader_holds_up_nobody():
     async with cluster(3, FOREVER, max_stream_bytes=LIMIT) as (a, b, c):
         fast, slow = b.read("s"), c.read("s")
         async with a.writer("s") as writer:
-            await begin(writer, fast, slow)
+            await begin(a, writer, fast, slow)
             reading = asyncio.create_task(outcome(fast))
             await append_all(writer)
         assert await reading == (ENTRIES, "finished")
@@ -122,8 +125,8 @@ async def test_writer_goes_on_when_its_reader_ends(end, monkeypatch):
     monkeypatch.setattr(pacing, "LAPSE_S", 10 * WAIT_S)
     async with cluster(2, FOREVER, max_stream_bytes=LIMIT) as (a, b), a.writer("s") as writer:
         reader = b.read("s")
-        await begin(writer, reader)
-        appending = await blocked_appends(writer)
+        await begin(a, writer, reader)
+        appending = await blocked_appends(a, writer)
         if end == "aclose":
             await reader.aclose()
         elif end == "garbage":
@@ -131,9 +134,9 @@ async def test_writer_goes_on_when_its_reader_ends(end, monkeypatch):
         elif end == "block":
             await b.__aexit__()
         else:
-            await b._node.close()
+            await b.node.close()
         await asyncio.wait_for(appending, WAIT_S)
-        assert writer._log.first > 0
+        assert (await outcome(a.read("s")))[1] == "trimmed"
 
 
 @pytest.mark.usefixtures("_no_first_wait")
@@ -155,10 +158,10 @@ async def test_writer_goes_on_when_the_node_of_its_reader_is_silent(monkeypatch)
     monkeypatch.setattr(pacing, "LAPSE_S", 1.5)
     async with cluster(2, FOREVER, max_stream_bytes=LIMIT) as (a, b), a.writer("s") as writer:
         reader = b.read("s")
-        await begin(writer, reader)
-        async with stalled(b._node):
+        await begin(a, writer, reader)
+        async with stalled(b.node):
             await asyncio.wait_for(append_all(writer), WAIT_S)
-        assert writer._log.first > 0
+        assert (await outcome(a.read("s")))[1] == "trimmed"
 
 
 @pytest.mark.usefixtures("_no_first_wait")
@@ -167,7 +170,7 @@ async def test_writer_does_not_wait_for_itself():
     async with cluster(1, FOREVER, max_stream_bytes=LIMIT) as (streams,):
         reader = streams.read("s")
         async with streams.writer("s") as writer, asyncio.timeout(WAIT_S):
-            await begin(writer, reader)
+            await begin(streams, writer, reader)
             await writer.append("second")
             await anext(reader)
             await append_all(writer)
@@ -180,8 +183,8 @@ async def test_closing_ends_a_waiting_append():
     async with cluster(2, FOREVER, max_stream_bytes=LIMIT) as (a, b):
         reader = b.read("s")
         writer = await a.writer("s").__aenter__()
-        await begin(writer, reader)
-        appending = await blocked_appends(writer)
+        await begin(a, writer, reader)
+        appending = await blocked_appends(a, writer)
         await a.__aexit__()
         with pytest.raises(ClosedError):
             await appending

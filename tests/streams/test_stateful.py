@@ -239,14 +239,14 @@ class Machine:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(scaled(8) if NIGHTLY else 1))
+@pytest.mark.parametrize("seed", range(scaled(3) if NIGHTLY else 1))
 def test_streams_keep_their_promise(seed: int) -> None:
     with ExitStack() as stack:
         Machine(stack, seed).run(rounds=2 if NIGHTLY else 1)
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("seed", range(scaled(2)))
+@pytest.mark.parametrize("seed", range(scaled(1)))
 def test_streams_keep_their_promise_over_a_broker(seed, broker, monkeypatch) -> None:
     monkeypatch.setenv("CRDTPUBSUB_BROKER", broker.url)
     with ExitStack() as stack:

@@ -1,12 +1,13 @@
 """A `StreamLog`, compared with a dict."""
 
 import random
+import tracemalloc
 
 from crdtpubsub import Address, NodeId
 from crdtpubsub.streams.store import LOG_BYTES, Block, StreamLog, size_of
 
 
-def empty_log() -> StreamLog:
+def empty_log():
     """Return a log outside any store, so that nothing enforces its limits."""
     return StreamLog(
         channel="answer",
@@ -17,12 +18,12 @@ def empty_log() -> StreamLog:
     )
 
 
-def entries_to_drop(rng: random.Random) -> int:
+def entries_to_drop(rng):
     """Usually a few. Rarely more than the log has, as in a copy that has fallen behind."""
     return rng.choice([0, 1, 2]) if rng.random() < 0.98 else rng.randrange(200)
 
 
-def test_appends_trims_and_pages() -> None:
+def test_appends_trims_and_pages():
     rng = random.Random(1)
     log = empty_log()
     model: dict[int, bytes] = {}  # the entries `first` to `count - 1`, by number
@@ -39,7 +40,6 @@ def test_appends_trims_and_pages() -> None:
             count += 1
         assert (log.first, log.count) == (first, count)
         assert log.size_bytes == LOG_BYTES + size_of([*model.values()])
-        assert len(log._data) <= log.size_bytes * 9 / 8  # dropped entries add at most an eighth
 
         start = rng.randint(first, count + 1)
         limit_bytes = rng.randrange(2000)
@@ -47,3 +47,15 @@ def test_appends_trims_and_pages() -> None:
         assert page == [model[number] for number in range(start, start + len(page))]
         assert bool(page) == (start < count)
         assert len(page) == 1 or size_of(page) <= limit_bytes  # a single entry may be larger
+
+
+def test_dropped_entries_are_freed():
+    log, entry = empty_log(), bytes(1000)
+    tracemalloc.start()
+    try:
+        for count in range(5000):
+            log.update(max(count - 1000, 0), [entry])
+        used_bytes, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert used_bytes < 1.5 * log.size_bytes  # an eighth for dropped entries, and spare capacity

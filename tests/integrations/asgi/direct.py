@@ -5,6 +5,7 @@ import json
 from collections.abc import AsyncIterator, Coroutine, MutableMapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import Any
 
 from crdtpubsub import Node
@@ -47,17 +48,28 @@ def await_in_thread(work: Coroutine[Any, Any, None]) -> None:
 
 
 class Raw(TestClient):
-    """Sends frames without waiting for their replies, and keeps all text frames."""
+    """Sends frames without waiting for their replies, and keeps all text frames.
+
+    It stands between the client and the application, as an ASGI middleware does.
+    """
 
     def __init__(self, app: Any, token: str | None = None, **options: Any) -> None:
-        super().__init__(app, token=token, **options)
+        super().__init__(partial(self._serve, app), token=token, **options)
         self.frames: list[Any] = []
         self.close_code: int | None = None
+        self.ignores_close = False
+        self.unread = asyncio.Queue[Any]()  # the ASGI events that the application has yet to read
+        self.is_reading = asyncio.Event()  # without it, the application's `send` blocks
+        self.is_reading.set()
+        self.task: asyncio.Task[Any] | None = None  # in which the application runs
+
+    def send_text(self, text: str) -> None:
+        self.unread.put_nowait({"type": "websocket.receive", "text": text})
 
     def send(self, topic: str, event: str, payload: Any = "{}", ref: Any = "raw") -> None:
         """Send a frame whose payload is JSON already, or can be written as JSON."""
         text = payload if isinstance(payload, str) else json.dumps(payload)
-        self._send(f'[null,{json.dumps(ref)},"{topic}","{event}",{text}]')
+        self.send_text(f'[null,{json.dumps(ref)},"{topic}","{event}",{text}]')
 
     def events(self, name: str) -> list[Any]:
         return [frame[4] for frame in self.frames if frame[3] == name]
@@ -67,8 +79,22 @@ class Raw(TestClient):
         replies = [frame[4] for frame in self.frames if frame[1] == "raw"]
         return [reply["response"].get("reason", reply["status"]) for reply in replies]
 
-    async def _take(self, sent: MutableMapping[str, Any]) -> None:
-        if "text" in sent:
-            self.frames.append(json.loads(sent["text"]))
-        self.close_code = sent.get("code")
-        await super()._take(sent)
+    async def _serve(self, app: Any, scope: Any, receive: Any, send: Any) -> None:
+        async def forward() -> None:
+            while True:
+                self.unread.put_nowait(await receive())
+
+        async def record(sent: MutableMapping[str, Any]) -> None:
+            await self.is_reading.wait()
+            if "text" in sent:
+                self.frames.append(json.loads(sent["text"]))
+            self.close_code = sent.get("code")
+            if not (self.close_code and self.ignores_close):
+                await send(sent)
+
+        self.task = asyncio.current_task()
+        forwarding = asyncio.create_task(forward())
+        try:
+            await app(scope, self.unread.get, record)
+        finally:
+            forwarding.cancel()

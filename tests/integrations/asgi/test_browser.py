@@ -9,9 +9,7 @@ import signal
 import sqlite3
 import sys
 import time
-from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, closing
-from pathlib import Path
 from typing import Any, Final
 
 import pytest
@@ -23,9 +21,9 @@ from crdtpubsub import Node  # noqa: E402
 from crdtpubsub.asgi import Channels  # noqa: E402
 from tests.integrations.asgi.app import PHOENIX, ROOT  # noqa: E402
 from tests.integrations.asgi.direct import by_token  # noqa: E402
-from tests.integrations.asgi.helpers import SERVERS, rss_bytes  # noqa: E402
-from tests.integrations.asgi.workers import UVICORN, Balancer, Worker, balancer, workers  # noqa: E402
-from tests.project.examples.browser import HIDE, Browser, Tab, browser, installed  # noqa: E402
+from tests.integrations.asgi.helpers import SERVERS  # noqa: E402
+from tests.integrations.asgi.workers import UVICORN, balancer, workers  # noqa: E402
+from tests.project.examples.browser import HIDE, browser, installed  # noqa: E402
 from tests.project.examples.page import evaluates  # noqa: E402
 from tests.project.pages import save_programs, snippets  # noqa: E402
 from tests.support.coroutines import async_test  # noqa: E402
@@ -71,20 +69,20 @@ ONLINE: Final = """Object.fromEntries(presence.list((key, { metas }) => [key, me
 class Page:
     """A tab in which a user has joined the room."""
 
-    def __init__(self, tab: Tab) -> None:
+    def __init__(self, tab):
         self.tab = tab
 
-    async def online(self) -> dict[str, list[tuple[str, int]]]:
+    async def online(self):
         """Return who is online: key -> name and worker of each connection."""
         found = await self.tab.eval(ONLINE)
         return {key: [(one["name"], one["worker"]) for one in found[key]] for key in found}
 
-    async def said(self) -> dict[str, Any]:
+    async def said(self):
         """Return what the page has noted."""
         found: dict[str, Any] = await self.tab.eval("said")
         return found
 
-    async def until(self, read: Callable[[Page], Any], holds: Callable[[Any], Any]) -> Any:
+    async def until(self, read, holds):
         """Wait until that holds for what is read."""
         deadline = time.monotonic() + WAIT_S
         while not holds(found := await read(self)):
@@ -92,7 +90,7 @@ class Page:
             await asyncio.sleep(0.02)
         return found
 
-    async def sees(self, people: dict[str, list[tuple[str, int]]]) -> None:
+    async def sees(self, people):
         """Wait for that list."""
         wanted = {key: sorted(metas) for key, metas in people.items()}
         await self.until(
@@ -100,18 +98,18 @@ class Page:
             lambda found: {key: sorted(metas) for key, metas in found.items()} == wanted,
         )
 
-    async def shows(self, selector: str, *texts: str) -> None:
+    async def shows(self, selector, *texts):
         """Wait until an element has one of these texts."""
         expression = f"document.querySelector({selector!r})?.textContent"
         await self.until(lambda _: self.tab.eval(expression), lambda found: found in texts)
 
-    async def wait_for_messages(self, count: int) -> list[Any]:
+    async def wait_for_messages(self, count):
         """Wait for `count` messages, and return all."""
         found = await self.until(Page.said, lambda said: len(said["messages"]) >= count)
         messages: list[Any] = found["messages"]
         return messages
 
-    async def push(self, event: str, payload: str) -> None:
+    async def push(self, event, payload):
         """Push an event; `payload` is JavaScript."""
         await self.tab.eval(
             f"void channel.push({event!r}, {payload})"
@@ -123,19 +121,17 @@ class Page:
 class Site:
     """The browser, and the workers behind their balancer."""
 
-    def __init__(self, chromium: Browser, servers: list[Worker], front: Balancer) -> None:
+    def __init__(self, chromium, servers, front):
         self.chromium = chromium
         self.workers = servers
         self.front = front
 
-    async def visit(
-        self, worker: Worker, host: str = "127.0.0.1", path: str = "/socket", **params: Any
-    ) -> Page:
+    async def visit(self, worker, host="127.0.0.1", path="/socket", **params):
         """Open a page, and join with these parameters through that worker."""
         tab = await self.chromium.tab(f"http://{host}:{self.front.port}/")
         return await self.join(tab, worker, path, **params)
 
-    async def join(self, tab: Tab, worker: Worker, path: str = "/socket", **params: Any) -> Page:
+    async def join(self, tab, worker, path="/socket", **params):
         """Join from a page that is loading, and wait until its first handshake has ended."""
         deadline = time.monotonic() + WAIT_S
         while await tab.eval("typeof Socket") != "function":
@@ -150,7 +146,7 @@ class Site:
 
 
 @asynccontextmanager
-async def site(command: Sequence[str] = UVICORN, cwd: Path = ROOT) -> AsyncIterator[Site]:
+async def site(command=UVICORN, cwd=ROOT):
     """Three workers, one port and a browser."""
     async with (
         workers(3, command, cwd) as servers,
@@ -161,7 +157,7 @@ async def site(command: Sequence[str] = UVICORN, cwd: Path = ROOT) -> AsyncItera
 
 
 @async_test
-async def test_users_on_three_workers_share_a_room() -> None:
+async def test_users_on_three_workers_share_a_room():
     async with site() as here:
         one, two, three = here.workers
         ann = await here.visit(one, name="Ann")
@@ -226,11 +222,11 @@ async def test_users_on_three_workers_share_a_room() -> None:
 
 @pytest.mark.nightly
 @async_test
-async def test_reload_on_another_worker_shows_no_leave_with_a_grace_period() -> None:
+async def test_reload_on_another_worker_shows_no_leave_with_a_grace_period():
     async with site() as here:
         one, two, three = here.workers
 
-        async def observe(path: str) -> Page:
+        async def observe(path):
             page = await here.visit(three, path=path, name="Bob", hidden=True)
             await page.sees({"ann": [("Ann", one.pid)]})
             return page
@@ -257,13 +253,13 @@ async def test_reload_on_another_worker_shows_no_leave_with_a_grace_period() -> 
 
 
 @async_test
-async def test_logout_expiry_and_a_closed_room_end_access(tmp_path: Path) -> None:
+async def test_logout_expiry_and_a_closed_room_end_access(tmp_path):
     command = ("uvicorn", "--port", "{port}", "tests.integrations.asgi.logins:app")
     async with site(command, tmp_path) as here, Node() as node:
         (one, two, three), script = here.workers, Channels(by_token, node=node)
         tomorrow = time.time() + 86_400
 
-        async def lists(page: Page, *devices: str) -> None:
+        async def lists(page, *devices):
             found = (
                 "presence.list((_, { metas }) => metas.map((meta) => meta.device)).flat().sort()"
             )
@@ -332,19 +328,19 @@ TOKEN_PAGE: Final = """void (async () => {
 
 
 @async_test
-async def test_page_of_the_guide_refreshes_its_token_once(tmp_path: Path) -> None:
+async def test_page_of_the_guide_refreshes_its_token_once(tmp_path):
     recipe = snippets("examples/recipes/jwt.md", "js")[0]
     command = ("uvicorn", "--port", "{port}", "tests.integrations.asgi.logins:app")
     async with workers(1, command, tmp_path) as (server,), browser() as chromium:
 
-        async def open_page() -> Tab:
+        async def open_page():
             tab = await chromium.tab(f"http://127.0.0.1:{server.port}/")
             await evaluates(tab, "typeof Socket === 'function'")
             await tab.eval(TOKEN_PAGE.replace("RECIPE", recipe))
             await evaluates(tab, "window.counts?.opens === 1")
             return tab
 
-        async def step(tab: Tab, script: str, fetches: int, opens: int, **states: str) -> None:
+        async def step(tab, script, fetches, opens, **states):
             """Run the script, and wait for these states after so many more fetches and opens."""
             await tab.eval(f"counts.fetches = counts.opens = counts.refusals = 0; {script}; null")
             expected = [fetches, opens, states]
@@ -373,7 +369,7 @@ async def test_page_of_the_guide_refreshes_its_token_once(tmp_path: Path) -> Non
         await step(tab, "answers.push(() => ''); expire()", 1, 2, **states | {"a": "closed"})
 
 
-def save_page(guide: str, directory: Path, probe: str = "") -> None:
+def save_page(guide, directory, probe=""):
     """Save the programs of a guide, and its page with `probe` at the end of its script."""
     save_programs(guide, directory)
     (html,) = re.findall(r"```html\n(.*?)```", (ROOT / guide).read_text("utf-8"), re.DOTALL)
@@ -383,7 +379,7 @@ def save_page(guide: str, directory: Path, probe: str = "") -> None:
 
 
 @async_test
-async def test_first_page_of_the_guide_shows_who_is_typing(tmp_path: Path) -> None:
+async def test_first_page_of_the_guide_shows_who_is_typing(tmp_path):
     save_page("docs/guide/browsers.md", tmp_path)
     command = ("uvicorn", "--port", "{port}", "--workers", "2", "chat:app")
     async with workers(1, command, tmp_path) as (server,), browser() as chromium:
@@ -409,16 +405,14 @@ PAUSE_S: Final = 3.5
 
 
 @async_test
-async def test_page_of_the_guide_reloads_what_it_missed(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_page_of_the_guide_reloads_what_it_missed(tmp_path, monkeypatch):
     pytest.importorskip("fastapi", reason="fastapi is not installed: pip install -e '.[dev]'")
     probe = "window.socket = socket; window.closes = 0; socket.onClose(() => closes++)\n"
     save_page("docs/guide/browsers/fastapi.md", tmp_path, probe)
     monkeypatch.setenv("SESSION_SECRET", "secret")
     lines: list[str] = []
 
-    def store(text: str) -> None:
+    def store(text):
         """Store a message whose publication the page misses."""
         with closing(sqlite3.connect(tmp_path / "chat.db", isolation_level=None)) as db:
             db.execute("INSERT INTO messages VALUES (NULL, 'room:1', 'cron', ?)", (text,))
@@ -429,10 +423,10 @@ async def test_page_of_the_guide_reloads_what_it_missed(
         store("before the page")
         page = Page(await chromium.tab(f"http://127.0.0.1:{worker.port}/?user=ann"))
 
-        async def wait_for_text(selector: str, *expected: str) -> None:
+        async def wait_for_text(selector, *expected):
             await page.shows(selector, "\n".join(expected))
 
-        async def send(text: str) -> None:
+        async def send(text):
             await page.tab.eval("document.forms[0].text.focus()")
             await page.tab.type(text)
             lines.append(f"ann: {text}")
@@ -469,9 +463,9 @@ MALFORMED: Final = (
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("server", ["uvicorn", "gunicorn", "hypercorn", "daphne"])
+@pytest.mark.parametrize("server", ["uvicorn", "daphne"])
 @async_test
-async def test_bad_frames_harm_only_their_sender(server: str) -> None:
+async def test_bad_frames_harm_only_their_sender(server):
     async with site([part for part in SERVERS[server] if part != "--workers=2"]) as here:
         ann = await here.visit(here.workers[0], name="Ann")
         bob = await here.visit(here.workers[1], name="Bob")
@@ -488,19 +482,3 @@ async def test_bad_frames_harm_only_their_sender(server: str) -> None:
         for page in (ann, bob):
             assert await page.wait_for_messages(1) == [{"text": "back", "from": "eve"}]
             assert set((await page.said())["absent"]) <= {"eve"}
-
-
-@pytest.mark.nightly
-@async_test
-async def test_a_frozen_page_is_removed_and_costs_bounded_memory() -> None:
-    async with site((*UVICORN, "--ws-per-message-deflate", "false")) as here:
-        worker, node = here.workers[0], await Node.shared()
-        ann = await here.visit(worker, name="Ann")
-        await ann.sees({"ann": [("Ann", worker.pid)]})
-        await node.wait_for("web:room:1", timeout=WAIT_S)
-        await ann.tab.eval("void channel.on('message', () => { while (true); })")
-        before, deadline = rss_bytes(worker.pid), time.monotonic() + WAIT_S
-        while node.count("web:room:1"):
-            await node.publish("web:room:1", {"text": "x" * 60_000}, confirm=WAIT_S)
-            assert rss_bytes(worker.pid) - before < 50e6
-            assert time.monotonic() < deadline

@@ -1,16 +1,25 @@
 """The caller of `publish` or of a logout learns whether the workers have got it."""
 
+import re
 from contextlib import asynccontextmanager
 
 import pytest
 
 from crdtpubsub import Config, ConfigError, Node, UnreachableError
-from crdtpubsub.asgi import Channels, TestClient
-from tests.integrations.asgi.direct import by_token, site
-from tests.integrations.asgi.logouts import CALLS, each_call, ended, three_workers
+from crdtpubsub._api.for_integrations.joining import silent_peers
+from crdtpubsub.asgi import Channels, TestClient, removals
+from tests.integrations.asgi.direct import await_in_thread, by_token, site
+from tests.integrations.asgi.logouts import (
+    CALLS,
+    each_call,
+    each_call_and_kind,
+    ended,
+    three_workers,
+)
 from tests.support.brokers import Broker, linked
 from tests.support.coroutines import async_test
-from tests.support.faults import io_thread_busy
+from tests.support.faults import io_thread_busy, paused_and_hidden, stalled
+from tests.support.internals import core_of
 from tests.support.lines import Line
 from tests.support.nodes import PATIENT, WAIT_S, nodes, until
 
@@ -19,8 +28,40 @@ pytestmark = pytest.mark.net
 ALL_CALLS = {**CALLS, "publish": lambda sockets, **options: sockets.publish("room", {}, **options)}
 
 
-@each_call
-@pytest.mark.parametrize("kind", ["mesh", "sharded"])
+@async_test
+async def test_confirm_raises_unless_all_workers_have_the_event():
+    async with nodes(2, config=PATIENT) as made:
+        worker, job = (Channels(by_token, node=node) for node in made)
+        await job.publish("room", {"n": 0}, confirm=10)  # nobody is online
+        async with TestClient(worker, token="ann") as ann:
+            await ann.join("room")
+            await made[0].synced()
+            await job.publish("room", {"n": 1}, confirm=10)
+            assert await ann.receive("room") == {"n": 1}
+            async with stalled(made[0]):
+                with pytest.raises(UnreachableError):
+                    await job.publish("room", {"n": 2}, confirm=0.05)
+
+
+@async_test
+async def test_confirm_raises_for_a_hidden_worker_with_pages_in_the_topic():
+    async with nodes(2, config=PATIENT) as (node, hidden):
+        here, there = Channels(by_token, node=node), Channels(by_token, node=hidden)
+        async with TestClient(here, token="ann") as ann, TestClient(there, token="ann") as tab:
+            await ann.join("both")
+            await tab.join("both")
+            await tab.join("hidden")
+            await hidden.synced()
+            with paused_and_hidden(node, hidden):
+                with pytest.raises(UnreachableError, match="held"):
+                    await_in_thread(here.publish("both", {"n": 1}, confirm=WAIT_S))
+                await_in_thread(here.publish("offline", {}, confirm=WAIT_S))
+                with pytest.raises(UnreachableError, match="held"):
+                    await_in_thread(here.publish("hidden", {}, confirm=WAIT_S))
+            assert await ann.receive("both") == {"n": 1}
+
+
+@each_call_and_kind
 @async_test
 async def test_confirmed_logout_returns_none(call, kind, caplog):
     async with three_workers(kind) as (one, _, script):
@@ -32,28 +73,39 @@ async def test_confirmed_logout_returns_none(call, kind, caplog):
     assert not caplog.text
 
 
-@each_call
-@pytest.mark.parametrize("sharded", [False, True])
+@each_call_and_kind
+@pytest.mark.parametrize("confirm", [None, 0.05])
 @async_test
-async def test_confirmed_logout_raises_for_a_silent_worker_which_acts_later(call, sharded):
+async def test_silent_worker_is_named_and_acts_later(call, kind, confirm, monkeypatch, caplog):
+    for limit in ("CONFIRM_S", "LIST_S"):
+        monkeypatch.setattr(removals, limit, 0.05)
     async with nodes(2, config=PATIENT) as made:
-        worker, script = (Channels(by_token, node=x.scope("s", sharded=sharded)) for x in made)
+        scopes = [node.scope("s", sharded=kind == "sharded") for node in made]
+        worker, script = (Channels(by_token, node=scope) for scope in scopes)
         async with TestClient(worker, token="eve") as eve:
             await eve.join("room")
             await script.presences("another room")
-            with io_thread_busy(made[0]), pytest.raises(UnreachableError, match="'n0'"):
-                await CALLS[call](script, confirm=0.05)
+            words = "a web process has not confirmed that .*'n0'"
+            with core_of(made[0]).lock:
+                if confirm:
+                    with pytest.raises(UnreachableError, match=words):
+                        await_in_thread(CALLS[call](script, confirm=confirm))
+                else:
+                    await_in_thread(CALLS[call](script))
+                    assert re.search(words, caplog.text)
+                if (call, kind) == ("remove", "mesh"):
+                    assert not silent_peers(scopes[1])  # or the next join would not wait for it
             await ended(eve, call)
 
 
 @each_call
-@pytest.mark.parametrize("confirm", [0, True, "5", float("nan")])
 @async_test
-async def test_invalid_confirm_removes_nobody(call, confirm):
+async def test_invalid_confirm_removes_nobody(call):
     async with site() as (sockets, _), TestClient(sockets, token="eve") as eve:
         await eve.join("room")
-        with pytest.raises(ConfigError, match="confirm must be a positive number"):
-            await CALLS[call](sockets, confirm=confirm)
+        for confirm in (0, True, "5", float("nan")):
+            with pytest.raises(ConfigError, match="confirm must be a positive number"):
+                await CALLS[call](sockets, confirm=confirm)
         assert "eve" in await sockets.presences("room")
 
 
@@ -105,7 +157,7 @@ async def test_worker_that_is_off_the_broker_is_unconfirmed(caplog):
                     await call(Channels(by_token, node=node), confirm=0.2)
 
 
-@pytest.mark.parametrize("call", ALL_CALLS)
+@pytest.mark.parametrize("call", ["publish", "remove", "disconnect"])
 @async_test
 async def test_process_without_browsers_and_peers_warns_once(call, caplog):
     async with Node(cluster="shop"), Node(cluster="shopp") as script:
@@ -117,7 +169,7 @@ async def test_process_without_browsers_and_peers_warns_once(call, caplog):
     assert "in cluster 'shopp', and others run in 'shop'" in warning
 
 
-@pytest.mark.parametrize("call", ALL_CALLS)
+@pytest.mark.parametrize("call", ["publish", "remove", "disconnect"])
 @async_test
 async def test_empty_topic_is_no_reason_for_a_warning(call, caplog):
     async with Node(cluster="shop"), Node(cluster="shop") as script:

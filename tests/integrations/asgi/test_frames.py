@@ -20,7 +20,7 @@ plain = st.recursive(
 )
 
 
-def text_of(frame: frames.BrowserFrame) -> Any:
+def text_of(frame):
     """The text of a frame, whose size must be right."""
     assert frame.size_bytes == len(frame.event["text"].encode())
     return frame.event["text"]
@@ -28,7 +28,7 @@ def text_of(frame: frames.BrowserFrame) -> Any:
 
 @pytest.mark.slow
 @given(st.dictionaries(text, plain), text, text)
-def test_what_a_browser_sends_arrives_unchanged(payload: Any, topic: str, event: str) -> None:
+def test_what_a_browser_sends_arrives_unchanged(payload, topic, event):
     for ascii_only in (True, False):
         read = frames.read(json.dumps(["1", None, topic, event, payload], ensure_ascii=ascii_only))
         assert read == Incoming("1", None, topic, event, payload)
@@ -59,7 +59,7 @@ def test_what_a_browser_sends_arrives_unchanged(payload: Any, topic: str, event:
         '["1","2","t","e",{}',
     ],
 )
-def test_a_malformed_text_is_refused(text: str) -> None:
+def test_a_malformed_text_is_refused(text):
     with pytest.raises(MalformedFrameError):
         frames.read(text)
     for padded in (text, text + " " * 300):
@@ -68,9 +68,7 @@ def test_a_malformed_text_is_refused(text: str) -> None:
 
 
 @given(text, text, st.text(" \t\r\n", max_size=2), st.sampled_from([1, 300]))
-def test_white_space_is_allowed_and_a_peek_finds_the_head(
-    topic: str, event: str, space: str, length: int
-) -> None:
+def test_white_space_is_allowed_and_a_peek_finds_the_head(topic, event, space, length):
     whole = Incoming(1, 'a",\\', topic, event, {"text": "," * length})
     sent = space * 5000 + json.dumps(whole, separators=(f"{space},{space}", ":")) + space
     assert frames.peek(sent)[:4] == whole[:4]
@@ -78,7 +76,7 @@ def test_white_space_is_allowed_and_a_peek_finds_the_head(
 
 
 @given(st.binary(max_size=40))
-def test_any_bytes_are_a_frame_or_refused(data: bytes) -> None:
+def test_any_bytes_are_a_frame_or_refused(data):
     try:
         read = frames.read(data)
     except MalformedFrameError:
@@ -87,7 +85,7 @@ def test_any_bytes_are_a_frame_or_refused(data: bytes) -> None:
     assert isinstance(read.payload, bytes)
 
 
-def test_binary_frames_are_those_of_the_npm_client() -> None:
+def test_binary_frames_are_those_of_the_npm_client():
     push = b"\x00\x01\x02\x06\x04" + b"1" + b"23" + b"room:1" + b"file" + b"\x00\xff"
     read = frames.read(push)
     assert read == Incoming("1", "23", "room:1", "file", b"\x00\xff")
@@ -101,27 +99,27 @@ def test_binary_frames_are_those_of_the_npm_client() -> None:
         frames.broadcast("room:1", "x" * 256, b"data")
 
 
-def test_whole_numbers_are_read_as_javascript_has_them() -> None:
+def test_whole_numbers_are_read_as_javascript_has_them():
     for number in (0, -1, 2**53, -(2**63), 10**18, 10**19, 10**20):
         read: Any = frames.read(f'["1","2","t","e",{{"n":{number}}}]').payload
         assert read["n"] == number
         assert isinstance(read["n"], int) == (number < 2**63)
 
 
-def test_nan_and_infinity_are_never_sent() -> None:
+def test_nan_and_infinity_are_never_sent():
     sent = text_of(frames.broadcast("t", "e", {"n": [nan, {"m": -inf}, 1.5], "t": (inf,)}))
     assert sent == '[null,null,"t","e",{"n":[null,{"m":null},1.5],"t":[null]}]'
     assert frames.json_of([frozendict(n=nan)]) == '[{"n":null}]'
 
 
-def test_lone_surrogate_is_echoed_unchanged() -> None:
+def test_lone_surrogate_is_echoed_unchanged():
     read = frames.read('["1","2","t\\ud800","e",{}]')
     assert text_of(frames.failure(read, "invalid topic")) == (
         '["1","2","t\\ud800","phx_reply",{"status":"error","response":{"reason":"invalid topic"}}]'
     )
 
 
-def test_other_data_is_wrapped() -> None:
+def test_other_data_is_wrapped():
     for data in ("hi", 7, None, [1]):
         assert json.loads(text_of(frames.broadcast("t", "e", data)))[4] == {"data": data}
     with pytest.raises(TypeError):

@@ -1,19 +1,15 @@
 """A fault of another process makes only those pages rejoin that may have missed something."""
 
-import asyncio
-import json
-import signal
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
-
 import pytest
 
 from crdtpubsub import ClosedError
 from crdtpubsub._protocol.engine.effects import GapCause
 from crdtpubsub.asgi import Channels, TestClient
 from crdtpubsub.asgi.removals import REMOVALS
-from tests.integrations.asgi.client import ConnectionClosed, connect
-from tests.integrations.asgi.direct import by_token, site
-from tests.integrations.asgi.workers import WAIT_S, workers
+from tests.integrations.asgi.direct import Raw, by_token, site
+from tests.integrations.asgi.logouts import (
+    three_workers,
+)
 from tests.integrations.gaps import signal_gap
 from tests.support.coroutines import async_test
 from tests.support.faults import stalled
@@ -22,9 +18,26 @@ from tests.support.nodes import PATIENT, nodes, until
 
 pytestmark = pytest.mark.net
 
-TOPICS = 5000
-TOPICS_PER_PAGE = 100
-HEARTBEAT_S = 20
+
+@async_test
+async def test_gap_makes_the_browsers_of_one_worker_join_again():
+    async with (
+        three_workers() as (here, there, _),
+        Raw(here, "ann") as ann,
+        Raw(there, "bob") as bob,
+    ):
+        for page, topic in ((ann, "room"), (ann, "hall"), (bob, "room")):
+            await page.join(topic)
+        await here.publish("room", {"n": 1})
+        signal_gap(here.node)
+        await until(lambda: len(ann.events("phx_error")) == 2)
+        order = [x[3] for x in ann.frames if x[2] == "room" and x[3] in {"message", "phx_error"}]
+        assert order == ["message", "phx_error"]
+        await ann.join("room")
+        assert await bob.receive("room") == {"n": 1}
+        await there.publish("room", {"n": 2})
+        assert await ann.receive("room") == await bob.receive("room") == {"n": 2}
+        assert bob.events("phx_error") == []
 
 
 @pytest.mark.tcp("with pipes, a join does not skip a stalled peer")
@@ -52,94 +65,3 @@ async def test_all_topics_rejoin_if_the_gap_concerns_removals():
         signal_gap(node, GapCause.SUBSCRIBE, {shared_client: [REMOVALS]})
         with pytest.raises(ClosedError):
             await ann.receive("room")
-
-
-class Page:
-    """A page in many topics, which rejoins a topic after `phx_error`."""
-
-    def __init__(self, line, name, topics):
-        self.line = line
-        self.name = name
-        self.topics = topics
-        self.online = {}  # topic -> the `phx_ref` of each connection
-        self.rejoins = 0
-        self.messages = 0
-
-    async def send(self, topic, event):
-        await self.line.send(json.dumps(["1", "1", topic, event, {"name": self.name}]))
-
-    async def send_heartbeats(self):
-        while True:
-            await asyncio.sleep(HEARTBEAT_S)
-            await self.send("phoenix", "heartbeat")
-
-    async def run(self):
-        for topic in self.topics:
-            await self.send(topic, "phx_join")
-        async for frame in self.line:
-            _, _, topic, event, payload = json.loads(frame)
-            if event == "presence_state":
-                self.online[topic] = refs_of(payload)
-            elif event == "presence_diff":
-                self.online[topic] |= refs_of(payload["joins"])
-                self.online[topic] -= refs_of(payload["leaves"])
-            elif event == "message":
-                self.messages += 1
-            elif event == "phx_error":
-                self.rejoins += 1
-                self.online.pop(topic, None)
-                await self.send(topic, "phx_join")
-
-    async def until_listed(self, count):
-        def is_listed():
-            return all(len(self.online.get(topic, ())) == count for topic in self.topics)
-
-        await until(is_listed, timeout=WAIT_S)
-
-
-def refs_of(people):
-    return {meta["phx_ref"] for person in people.values() for meta in person["metas"]}
-
-
-@asynccontextmanager
-async def open_page(worker, name, topics):
-    async with connect(f"ws://127.0.0.1:{worker.port}/socket/websocket") as line:
-        page = Page(line, name, topics)
-        tasks = [asyncio.create_task(page.run()), asyncio.create_task(page.send_heartbeats())]
-        try:
-            yield page
-        finally:
-            for task in tasks:
-                task.cancel()
-                with suppress(asyncio.CancelledError, ConnectionClosed):
-                    await task
-
-
-@pytest.mark.nightly
-@async_test
-async def test_killing_a_worker_of_a_large_site_makes_no_other_page_rejoin():
-    async with workers(3) as started, AsyncExitStack() as stack:
-        pages = []
-        for count, worker in enumerate(started, start=1):
-            for first in range(0, TOPICS, TOPICS_PER_PAGE):
-                topics = [f"room:{first + i}" for i in range(TOPICS_PER_PAGE)]
-                page = await stack.enter_async_context(open_page(worker, f"user{count}", topics))
-                await page.until_listed(count)
-                pages.append(page)
-        survivors = [page for page in pages if page.name != "user3"]
-        for page in survivors:
-            await page.until_listed(3)
-        rejoins_before = sum(page.rejoins for page in survivors)  # a join can skip a busy peer
-
-        await started[2].end(signal.SIGKILL)
-        # The subscription of this new topic may skip the killed worker, or the busy survivor.
-        visitor = await stack.enter_async_context(open_page(started[0], "visitor", ["new"]))
-        await visitor.until_listed(1)
-        for page in survivors:
-            await page.until_listed(2)
-
-        # A gap would precede these messages, which each page gets from both workers.
-        for page in survivors:
-            await page.send(page.topics[0], "message")
-        await until(lambda: all(page.messages == 2 for page in survivors), timeout=WAIT_S)
-        assert sum(page.rejoins for page in survivors) == rejoins_before

@@ -8,10 +8,8 @@ import subprocess
 import sys
 import time
 from base64 import b64encode
-from collections.abc import Callable
 from contextlib import suppress
-from pathlib import Path
-from typing import Any, Final
+from typing import Final
 from urllib.error import HTTPError
 
 import pytest
@@ -84,7 +82,7 @@ async def app(scope, receive, send):
 """
 
 
-async def check_cookies(port: int, fresh: str, expired: str, forged: str, foreign: str) -> None:
+async def check_cookies(port, fresh, expired, forged, foreign):
     """Check that only a fresh session of this site is let in, whatever other cookies there are."""
     name = fresh.partition("=")[0]
     cookies = {
@@ -107,7 +105,7 @@ async def check_cookies(port: int, fresh: str, expired: str, forged: str, foreig
     assert replies == {case: "ok" if "fresh" in case else "unauthorized" for case in cookies}
 
 
-async def check_signed_cookies(port: int, sign: Callable[[str, str], str]) -> None:
+async def check_signed_cookies(port, sign):
     """The same for sessions that are kept in the cookie; `sign` takes a secret and a user."""
     fresh, now = sign("secret", "ann"), time.time()
     with pytest.MonkeyPatch.context() as patch:
@@ -119,7 +117,7 @@ async def check_signed_cookies(port: int, sign: Callable[[str, str], str]) -> No
 
 
 @pytest.fixture
-def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def here(tmp_path, monkeypatch):
     """A directory with the programs of the pages."""
     for page in PAGES:
         save_programs(page, tmp_path)
@@ -133,18 +131,18 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def serving(here: Path, app: str) -> Any:
+def serving(here, app):
     """A server."""
     command = ("uvicorn", "--port", "{port}", "--app-dir", str(here), app)
     return workers(1, command, cwd=here)
 
 
 @async_test
-async def test_the_application_for_fastapi(here: Path) -> None:
+async def test_the_application_for_fastapi(here):
     pytest.importorskip("fastapi", reason="fastapi is not installed: pip install -e '.[dev]'")
     signer = pytest.importorskip("itsdangerous").TimestampSigner
 
-    def sign(secret: str, user: str) -> str:
+    def sign(secret, user):
         return signer(secret).sign(b64encode(json.dumps({"user": user}).encode())).decode()
 
     async with serving(here, "rooms:app") as (server,):
@@ -166,7 +164,7 @@ async def test_the_application_for_fastapi(here: Path) -> None:
 
 @pytest.mark.nightly
 @async_test
-async def test_frames_of_the_guide_are_those_of_its_server(here: Path) -> None:
+async def test_frames_of_the_guide_are_those_of_its_server(here):
     page = "docs/reference/browsers.md"
     save_programs("docs/guide/browsers.md", here)
     frames = re.findall(r"^([<>]) (\[.*)$", (ROOT / page).read_text("utf-8"), re.MULTILINE)
@@ -186,7 +184,7 @@ async def test_frames_of_the_guide_are_those_of_its_server(here: Path) -> None:
 @pytest.mark.nightly
 @pytest.mark.parametrize("app", ["chat:app", "rooms:app", "asgi:application", "site_app:app"])
 @async_test
-async def test_messages_published_just_before_sigterm_arrive(here: Path, app: str) -> None:
+async def test_messages_published_just_before_sigterm_arrive(here, app):
     save_programs("docs/guide/browsers.md", here)
     module, name = app.split(":")
     (here / "burst.py").write_text(BURST.format(module=module, name=name), "utf-8")
@@ -211,7 +209,7 @@ async def test_messages_published_just_before_sigterm_arrive(here: Path, app: st
 
 
 @pytest.mark.slow
-def test_the_test_of_the_fastapi_page_passes(here: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_test_of_the_fastapi_page_passes(here, monkeypatch):
     pytest.importorskip("fastapi", reason="fastapi is not installed: pip install -e '.[dev]'")
     monkeypatch.setenv("DATABASE", ":memory:")
     command = [sys.executable, "-m", "pytest", "-W", "error", "-p", "no:hypothesispytest"]
@@ -223,7 +221,7 @@ def test_the_test_of_the_fastapi_page_passes(here: Path, monkeypatch: pytest.Mon
 
 @pytest.mark.slow
 @async_test
-async def test_the_application_for_django(here: Path) -> None:
+async def test_the_application_for_django(here):
     pytest.importorskip("django", reason="django is not installed: pip install -e '.[dev]'")
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-c", LOGIN), stdout=subprocess.PIPE
@@ -250,10 +248,10 @@ async def test_the_application_for_django(here: Path) -> None:
 
 @pytest.mark.slow
 @async_test
-async def test_the_application_for_quart(here: Path) -> None:
+async def test_the_application_for_quart(here):
     quart = pytest.importorskip("quart", reason="quart is not installed: pip install -e '.[dev]'")
 
-    def sign(secret: str, user: str) -> str:
+    def sign(secret, user):
         app = quart.Quart(__name__)
         app.secret_key = secret
         return app.session_interface.get_signing_serializer(app).dumps({"user": user})

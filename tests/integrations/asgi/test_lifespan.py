@@ -1,47 +1,45 @@
 """The ASGI lifespan of `Channels.wrap`, and `node_lifespan`."""
 
-from typing import Any
-
 import pytest
 
 from crdtpubsub import Codec, Config, ConfigError, Node, SyncNode
 from crdtpubsub._api.node import shared_nodes
-from crdtpubsub.asgi import Channels, Join, node_lifespan
+from crdtpubsub.asgi import Channels, node_lifespan
 from tests.support.coroutines import async_test
 
 pytestmark = [pytest.mark.net, pytest.mark.usefixtures("crdtpubsub_cluster")]
 
 
-async def authorize(_: Join) -> None:
+async def authorize(_):
     return None
 
 
-async def run_lifespan(app: Any, node: Node | None = None) -> list[str]:
+async def run_lifespan(app, node=None):
     """Start and stop the wrapped application, and return its answers."""
     events, answers = ["lifespan.startup", "lifespan.shutdown"], []
 
-    async def receive() -> dict[str, str]:
+    async def receive():
         return {"type": events.pop(0)}
 
-    async def send(message: dict[str, str]) -> None:
+    async def send(message):
         answers.append(message["type"].removeprefix("lifespan."))
 
     await Channels(authorize, node=node).wrap(app, "/socket")({"type": "lifespan"}, receive, send)
     return answers
 
 
-async def unsupported(*_: object) -> None:
+async def unsupported(*_):
     raise ValueError("only HTTP")
 
 
 @async_test
-async def test_wrap_answers_for_an_application_without_lifespan_and_starts_no_node() -> None:
+async def test_wrap_answers_for_an_application_without_lifespan_and_starts_no_node():
     assert await run_lifespan(unsupported) == ["startup.complete", "shutdown.complete"]
     assert shared_nodes() == []
 
 
 @async_test
-async def test_wrap_accepts_a_node_in_any_state_and_leaves_it_open() -> None:
+async def test_wrap_accepts_a_node_in_any_state_and_leaves_it_open():
     node = Node()
     assert "shutdown.complete" in await run_lifespan(unsupported, node)
     async with node:
@@ -51,8 +49,8 @@ async def test_wrap_accepts_a_node_in_any_state_and_leaves_it_open() -> None:
 
 
 @async_test
-async def test_wrap_passes_on_a_failed_startup() -> None:
-    async def broken(_scope: object, receive: Any, _send: object) -> None:
+async def test_wrap_passes_on_a_failed_startup():
+    async def broken(_scope, receive, _send):
         await receive()
         raise OSError("no database")
 
@@ -61,7 +59,7 @@ async def test_wrap_passes_on_a_failed_startup() -> None:
 
 
 @async_test
-async def test_node_lifespan_closes_every_shared_node() -> None:
+async def test_node_lifespan_closes_every_shared_node():
     async with node_lifespan(None):
         (started,) = shared_nodes()
         assert started is await Node.shared()
@@ -70,7 +68,7 @@ async def test_node_lifespan_closes_every_shared_node() -> None:
 
 
 @async_test
-async def test_lifespan_and_views_share_the_node_with_the_shared_codec() -> None:
+async def test_lifespan_and_views_share_the_node_with_the_shared_codec():
     codec = Codec.standard()
     Node.set_shared_codec(codec)
     try:
@@ -87,7 +85,7 @@ async def test_lifespan_and_views_share_the_node_with_the_shared_codec() -> None
 
 
 @async_test
-async def test_lifespan_and_views_share_the_node_with_the_shared_config() -> None:
+async def test_lifespan_and_views_share_the_node_with_the_shared_config():
     config = Config(resume_s=7)
     with pytest.raises(ConfigError, match="config must be a Config"):
         Node.set_shared_config({"resume_s": 7})

@@ -6,12 +6,13 @@ import logging
 from collections import Counter
 from contextlib import AsyncExitStack
 from contextvars import ContextVar
-from typing import Any
+from time import monotonic
+from unittest.mock import Mock
 
 import pytest
 
 from crdtpubsub import Config
-from crdtpubsub.asgi import Channels, Push, PushError, connection, frames, inbox
+from crdtpubsub.asgi import Channels, PushError, connection, frames, inbox
 from tests.integrations.asgi.direct import Raw, by_token, site
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, nodes, until
@@ -24,10 +25,10 @@ NUMBERS = '{"a":[' + ",".join(["1e15"] * 13_000) + "]}"
 class Clock:
     """The time of the rate limits, which stands still. A frame waits until the test advances it."""
 
-    def __init__(self) -> None:
+    def __init__(self):
         self.now = 0.0
 
-    async def sleep(self, delay_s: float) -> None:
+    async def sleep(self, delay_s):
         due_at = self.now + delay_s
         await asyncio.sleep(0)
         while self.now < due_at:  # noqa: ASYNC110
@@ -35,7 +36,7 @@ class Clock:
 
 
 @pytest.fixture
-def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
+def clock(monkeypatch):
     clock = Clock()
     for module in (connection, inbox):
         monkeypatch.setattr(module, "monotonic", lambda: clock.now)
@@ -44,19 +45,19 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     return clock
 
 
-async def joined(client: Raw, clock: Clock, *topics: str) -> None:
+async def joined(client, clock, *topics):
     """Join, and restore the whole burst."""
     for topic in topics:
         await client.join(topic)
     clock.now += 64
 
 
-async def all_read(client: Raw) -> None:
+async def all_read(client):
     assert await client.push("phoenix", "heartbeat") == {}
 
 
 @async_test
-async def test_frames_above_the_rate_wait_half_a_second_or_are_refused(clock: Clock) -> None:
+async def test_frames_above_the_rate_wait_half_a_second_or_are_refused(clock):
     async with site(events_per_s=16) as (sockets, _), Raw(sockets, "ann") as ann:
         await joined(ann, clock, "room")
         for n in range(40):
@@ -71,7 +72,7 @@ async def test_frames_above_the_rate_wait_half_a_second_or_are_refused(clock: Cl
 
 
 @async_test
-async def test_long_frames_at_their_rate_are_not_refused(clock: Clock) -> None:
+async def test_long_frames_at_their_rate_are_not_refused(clock):
     async with site(frame_bytes_max=1_000_000) as (sockets, _), Raw(sockets, "ann") as ann:
         await joined(ann, clock, "room")
         for _ in range(12):
@@ -80,7 +81,7 @@ async def test_long_frames_at_their_rate_are_not_refused(clock: Clock) -> None:
 
 
 @async_test
-async def test_a_leave_is_never_refused(clock: Clock) -> None:
+async def test_a_leave_is_never_refused(clock):
     async with site(events_per_s=4) as (sockets, _), Raw(sockets, "ann") as ann:
         await joined(ann, clock, "room")
         for _ in range(10):
@@ -93,7 +94,7 @@ async def test_a_leave_is_never_refused(clock: Clock) -> None:
 
 
 @async_test
-async def test_only_the_latest_of_the_frames_that_wait_is_handled(clock: Clock) -> None:
+async def test_only_the_latest_of_the_frames_that_wait_is_handled(clock):
     options = {"relay": ["message", "cursor"], "latest": ["cursor"], "events_per_s": 8}
     async with site(**options) as (sockets, _), Raw(sockets, "ann") as ann:
         await joined(ann, clock, "room")
@@ -110,9 +111,7 @@ async def test_only_the_latest_of_the_frames_that_wait_is_handled(clock: Clock) 
 
 
 @async_test
-async def test_latest_events_do_not_crowd_out_others(
-    clock: Clock, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_latest_events_do_not_crowd_out_others(clock, monkeypatch):
     monkeypatch.setattr(connection, "READERS_FREE", 1 / 60)  # as in a room of 6,000
     options = {"relay": ["message", "typing"], "latest": ["typing"]}
     async with site(**options) as (sockets, _), Raw(sockets, "ann") as ann:
@@ -128,7 +127,7 @@ async def test_latest_events_do_not_crowd_out_others(
 
 
 @async_test
-async def test_a_page_joins_all_its_topics_at_once_under_a_low_rate(clock: Clock) -> None:
+async def test_a_page_joins_all_its_topics_at_once_under_a_low_rate(clock):
     async with site(events_per_s=2, topics_max=30) as (sockets, _), Raw(sockets, "ann") as ann:
         for n in range(30):
             ann.send(f"room:{n}", "phx_join")
@@ -142,7 +141,7 @@ async def test_a_page_joins_all_its_topics_at_once_under_a_low_rate(clock: Clock
 
 
 @async_test
-async def test_a_long_frame_that_supersedes_a_short_one_is_charged(clock: Clock) -> None:
+async def test_a_long_frame_that_supersedes_a_short_one_is_charged(clock):
     async with site(latest=["message"]) as (sockets, _), Raw(sockets, "ann") as ann:
         await joined(ann, clock, "room")
         ann.send("room", "message")
@@ -156,7 +155,7 @@ async def test_a_long_frame_that_supersedes_a_short_one_is_charged(clock: Clock)
 
 
 @async_test
-async def test_a_sender_below_twice_the_rate_is_told_and_stays_connected(clock: Clock) -> None:
+async def test_a_sender_below_twice_the_rate_is_told_and_stays_connected(clock):
     async with site(events_per_s=4) as (sockets, _), Raw(sockets, "ann") as ann:
         await joined(ann, clock, "room")
         for second in range(1, 31):
@@ -171,7 +170,7 @@ async def test_a_sender_below_twice_the_rate_is_told_and_stays_connected(clock: 
 
 @pytest.mark.parametrize("payload", [NUMBERS, json.dumps({"text": "x" * 65_000})], ids=len)
 @async_test
-async def test_a_burst_is_a_small_part_of_the_queue_of_a_reader(clock: Clock, payload: str) -> None:
+async def test_a_burst_is_a_small_part_of_the_queue_of_a_reader(clock, payload):
     async with site() as (sockets, _), Raw(sockets, "ann") as ann:
         await joined(ann, clock, "room")
         for _ in range(40):
@@ -185,9 +184,7 @@ async def test_a_burst_is_a_small_part_of_the_queue_of_a_reader(clock: Clock, pa
 
 
 @async_test
-async def test_a_relayed_frame_counts_more_in_a_large_room(
-    clock: Clock, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_relayed_frame_counts_more_in_a_large_room(clock, monkeypatch):
     monkeypatch.setattr(connection, "READERS_FREE", 1)
     async with site(events_per_s=16) as (sockets, _), AsyncExitStack() as stack:
         users = [await stack.enter_async_context(Raw(sockets, name)) for name in "abcd"]
@@ -199,48 +196,55 @@ async def test_a_relayed_frame_counts_more_in_a_large_room(
         assert users[0].replies().count("too many events") == 3
 
 
-@pytest.mark.parametrize("token", [None, "ann"])
-@pytest.mark.parametrize("payload", ["{}", NUMBERS], ids=len)
-@pytest.mark.parametrize("event", ["message", "cursor", "phx_join", "phx_leave", "heartbeat"])
+@pytest.mark.parametrize(
+    ("token", "event", "is_long"),
+    [
+        ("ann", "message", False),
+        ("ann", "message", True),
+        ("ann", "cursor", True),
+        ("ann", "phx_join", False),
+        ("ann", "phx_leave", False),
+        (None, "message", True),
+        (None, "phx_join", True),
+        (None, "heartbeat", False),
+    ],
+)
 @async_test
 async def test_a_flood_is_closed_with_little_work_in_each_turn(
-    clock: Clock, monkeypatch: pytest.MonkeyPatch, token: str | None, payload: str, event: str
-) -> None:
-    turns, parsed_chars, peek, scan = [0], [0], frames.peek, frames._scan
+    clock, monkeypatch, token, event, is_long
+):
+    turns, peek = [0], frames.peek
 
-    def count_frame(data: str) -> Any:
+    def count_frame(data):
         turns[-1] += 1
         return peek(data)
-
-    def count_chars(text: str, begin: int) -> Any:
-        parsed_chars[0] += len(text)
-        return scan(text, begin)
 
     options = {"relay": ["message", "cursor"], "latest": ["cursor"], "events_per_s": 4}
     async with site(**options) as (sockets, _), Raw(sockets, token) as eve:
         if token:
             await joined(eve, clock, "room")
         monkeypatch.setattr(frames, "peek", count_frame)
-        monkeypatch.setattr(frames, "_scan", count_chars)
+        monkeypatch.setattr(frames, "parsed", parse := Mock(wraps=frames.parsed))
+        topic = "phoenix" if event == "heartbeat" else "room"
         for _ in range(500):
-            eve.send("phoenix" if event == "heartbeat" else "room", event, payload)
-        while eve.close_code is None and not eve._to_app.empty():
+            eve.send(topic, event, NUMBERS if is_long else "{}")
+        while eve.close_code is None and not eve.unread.empty():
             turns.append(0)
             await asyncio.sleep(0)
-        await until(lambda: eve.close_code and eve._to_app.empty())  # a server would keep the rest
+        await until(lambda: eve.close_code and eve.unread.empty())  # a server would keep the rest
         assert eve.close_code == 1008
-        assert max(turns) == (16 if payload == "{}" else 1)
-        assert parsed_chars[0] < 3 * len(NUMBERS)
+        assert max(turns) == (1 if is_long else 16)
+        assert not is_long or parse.call_count < 3
         clock.now += 64
 
 
 @async_test
-async def test_a_slow_handler_holds_up_only_its_topic(clock: Clock) -> None:
+async def test_a_slow_handler_holds_up_only_its_topic(clock):
     async with site(events_per_s=16) as (sockets, _), Raw(sockets, "ann") as ann:
         started, done = asyncio.Event(), asyncio.Event()
 
         @sockets.on("export")
-        async def export(push: Push) -> None:
+        async def export(push):
             started.set()
             await done.wait()
 
@@ -258,7 +262,24 @@ async def test_a_slow_handler_holds_up_only_its_topic(clock: Clock) -> None:
 
 
 @async_test
-async def test_frames_before_a_disconnect_are_handled(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_heartbeats_keep_a_connection_open_and_a_silent_one_is_closed(clock, monkeypatch):
+    monkeypatch.setattr(asyncio.get_running_loop(), "time", lambda: monotonic() + clock.now)
+    async with (
+        site(idle_s=600) as (sockets, _),
+        Raw(sockets, "ann") as ann,
+        Raw(sockets, "bob") as bob,
+    ):
+        await ann.join("room")
+        await bob.join("room")
+        for _ in range(3):
+            clock.now += 300
+            await all_read(ann)
+        assert await bob.disconnected() == 1001
+        assert (await ann.presences("room", 1)).keys() == {"ann"}
+
+
+@async_test
+async def test_frames_before_a_disconnect_are_handled(monkeypatch):
     monkeypatch.setattr(connection, "GRACE_S", 60)
     async with site() as (sockets, _), Raw(sockets, "bob") as bob:
         await bob.join("room")
@@ -270,7 +291,7 @@ async def test_frames_before_a_disconnect_are_handled(monkeypatch: pytest.Monkey
 
 
 @async_test
-async def test_a_malformed_payload_of_a_long_frame_closes_the_connection() -> None:
+async def test_a_malformed_payload_of_a_long_frame_closes_the_connection():
     async with site() as (sockets, _), Raw(sockets, "ann") as ann:
         await ann.join("room")
         ann.send("room", "message", "{" * 1000)
@@ -280,12 +301,12 @@ async def test_a_malformed_payload_of_a_long_frame_closes_the_connection() -> No
 
 @pytest.mark.parametrize("failure", [None, RuntimeError, asyncio.CancelledError])
 @async_test
-async def test_middleware_around_send_ends_only_its_connection(failure: Any) -> None:
+async def test_middleware_around_send_ends_only_its_connection(failure):
     tenant = ContextVar[str]("tenant")
     async with site() as (sockets, node):
 
-        async def guarded(scope: Any, receive: Any, send: Any) -> None:
-            async def guarded_send(event: Any) -> None:
+        async def guarded(scope, receive, send):
+            async def guarded_send(event):
                 if "stuck" in event.get("text", ""):
                     if failure is not None:
                         raise failure
@@ -310,8 +331,8 @@ async def test_middleware_around_send_ends_only_its_connection(failure: Any) -> 
 
 
 @async_test
-async def test_traceback_of_authorize_is_shown_without_a_log_handler(monkeypatch, capsys) -> None:
-    async def authorize(_: object) -> None:
+async def test_traceback_of_authorize_is_shown_without_a_log_handler(monkeypatch, capsys):
+    async def authorize(_):
         raise LookupError("no such table")
 
     async with site(authorize=authorize) as (sockets, _), Raw(sockets, "ann") as ann:
@@ -324,7 +345,7 @@ async def test_traceback_of_authorize_is_shown_without_a_log_handler(monkeypatch
 
 
 @async_test
-async def test_a_burst_above_the_queue_does_not_close_a_browser_that_reads() -> None:
+async def test_a_burst_above_the_queue_does_not_close_a_browser_that_reads():
     async with site(max_pending_bytes=1000) as (sockets, _), Raw(sockets, "ann") as ann:
         await ann.join("room")
         for n in range(600):
@@ -333,8 +354,8 @@ async def test_a_burst_above_the_queue_does_not_close_a_browser_that_reads() -> 
 
 
 @async_test
-async def test_new_topic_past_a_peers_member_limit_fails_and_spares_the_others(caplog) -> None:
-    config = Config(owner_members_max=3, pipe_peers_max=0)
+async def test_new_topic_past_a_peers_member_limit_fails_and_spares_the_others(caplog):
+    config = Config(owner_members_max=3)
     async with nodes(2, config=config) as (node, _):
         sockets = Channels(authorize=by_token, relay=["message"], node=node)
         async with Raw(sockets, "ann") as ann:

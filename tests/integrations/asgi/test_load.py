@@ -3,7 +3,6 @@
 `benchmarks.abusive_browsers` compares their delays, too.
 """
 
-from collections.abc import Iterator
 from multiprocessing import forkserver
 
 import pytest
@@ -15,13 +14,13 @@ pytestmark = [pytest.mark.net, pytest.mark.nightly]
 
 
 @pytest.fixture(autouse=True)
-def _no_process_stays() -> Iterator[None]:
+def _no_process_stays():
     yield
-    forkserver._forkserver._stop()  # type: ignore[attr-defined]
+    forkserver._forkserver._stop()
 
 
 @pytest.mark.parametrize("server", SERVERS)
-def test_abusers_do_not_harm_a_hundred_browsers(server: str) -> None:
+def test_abusers_do_not_harm_a_hundred_browsers(server):
     pytest.importorskip(server, reason=f"{server} is not installed: pip install -e '.[dev]'")
     result = measure(server, browsers=100, alone_s=0.1, abused_s=10)
     assert result["samples"] == 100 * 200

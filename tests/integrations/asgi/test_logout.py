@@ -1,36 +1,28 @@
-"""`disconnect`, `close_topic`, reasons and `expires_at` end a browser's access on every worker."""
+"""`disconnect`, `close_topic` and their reasons end a browser's access on every worker."""
 
 import asyncio
-import pickle
 from contextvars import Context
-from dataclasses import replace
-from datetime import UTC, datetime
 from enum import Enum
-from time import time
 
 import pytest
 
-from crdtpubsub import ClosedError, ConfigError, Node
-from crdtpubsub.asgi import Channels, Presence, PushError, TestClient, expiry, removals, replies
-from tests.integrations.asgi.client import browser
-from tests.integrations.asgi.direct import Database, Raw, await_in_thread, by_token, site
-from tests.integrations.asgi.logouts import CALLS, each_call, ended, three_workers
-from tests.integrations.asgi.workers import workers
+from crdtpubsub import ClosedError, ConfigError
+from crdtpubsub.asgi import Channels, Presence, PushError, TestClient, replies
+from tests.integrations.asgi.direct import Database, Raw, by_token, site
+from tests.integrations.asgi.logouts import (
+    CALLS,
+    each_call,
+    each_call_and_kind,
+    each_kind,
+    ended,
+    is_served,
+    three_workers,
+)
 from tests.integrations.gaps import signal_gap
-from tests.integrations.pauses import paused
 from tests.support.coroutines import async_test
-from tests.support.internals import core_of
-from tests.support.nodes import PATIENT, WAIT_S, draining, nodes, until
-from tests.support.systems import suspends
+from tests.support.nodes import WAIT_S, draining, until
 
 pytestmark = pytest.mark.net
-
-each_kind = pytest.mark.parametrize("kind", ["mesh", "sharded", "redis", "sharded over nats"])
-
-
-async def is_served(page, sockets, topic="room"):
-    await sockets.publish(topic, {"still": "here"}, "probe")
-    return await page.receive(topic, "probe") == {"still": "here"}
 
 
 @each_kind
@@ -45,7 +37,7 @@ async def test_disconnect_closes_each_socket_of_the_user_and_no_other(kind):
         Raw(two, "eve") as laptop,
         Raw(two, "eve") as idle,
         Raw(two, "ann") as ann,
-        Raw(shop := Channels(authorize, prefix="web:shop:", node=two._service.given), "eve") as tab,
+        Raw(shop := Channels(authorize, prefix="web:shop:", node=two.node), "eve") as tab,
     ):
         for page in (phone, idle, ann, tab):
             await page.join("room")
@@ -72,7 +64,7 @@ async def test_close_topic_follows_earlier_events_and_spares_the_rest(kind):
         three_workers(kind) as (one, two, script),
         Raw(one, "eve") as eve,
         Raw(two, "ann") as ann,
-        one._service.given.subscribe("web:room") as archive,
+        one.node.subscribe("web:room") as archive,
     ):
         for page in (eve, ann):
             await page.join("room")
@@ -89,11 +81,10 @@ async def test_close_topic_follows_earlier_events_and_spares_the_rest(kind):
             assert page.events("message") == [{"n": number} for number in range(50)]
             assert page.events("phx_close") == [{"reason": reason}]
         assert [(await archive.get(timeout=WAIT_S)).data["n"] for _ in range(51)] == [*range(51)]
-        await until(lambda: one._service.given.count("web:room") == 1)  # the archive stays
+        await until(lambda: one.node.count("web:room") == 1)  # the archive stays
 
 
-@pytest.mark.parametrize("kind", ["mesh", "sharded"])
-@pytest.mark.parametrize("call", ["close_topic", "disconnect"])
+@each_call_and_kind
 @async_test
 async def test_a_join_under_way_is_authorized_again(call, kind):
     database = Database()
@@ -192,61 +183,19 @@ async def test_a_call_between_a_gap_and_the_rejoin_holds(call):
 
 @async_test
 async def test_a_client_that_ignores_the_disconnect_can_neither_read_nor_push():
-    class Deaf(Raw):
-        def _disconnect(self, why):
-            if "code" not in why:
-                super()._disconnect(why)
-
-    async with site() as (sockets, _), Deaf(sockets, "eve") as eve, Raw(sockets, "ann") as ann:
+    async with site() as (sockets, _), Raw(sockets, "eve") as eve, Raw(sockets, "ann") as ann:
         for page in (eve, ann):
             await page.join("room")
+        eve.ignores_close = True
         await sockets.disconnect("eve")
-        await eve.disconnected()
+        await until(lambda: eve.close_code == 3000)
         seen = len(eve.frames)
         eve.send("room", "phx_join")
         eve.send("room", "message", {"text": "still here"})
-        await until(eve._to_app.empty)
+        await until(eve.unread.empty)
         assert await is_served(ann, sockets)
         assert (ann.events("message"), len(eve.frames)) == ([], seen)
         assert (await sockets.presences("room")).keys() == {"ann"}
-
-
-@each_call
-@pytest.mark.parametrize("sharded", [False, True])
-@async_test
-async def test_a_silent_worker_is_named_and_acts_later(call, sharded, monkeypatch, caplog):
-    for limit in ("CONFIRM_S", "LIST_S"):
-        monkeypatch.setattr(removals, limit, 0.05)
-    async with nodes(2, config=PATIENT) as made:
-        given = [node.scope("s", sharded=sharded) for node in made]
-        worker, script = (Channels(by_token, node=scope) for scope in given)
-        async with TestClient(worker, token="eve") as eve:
-            await eve.join("room")
-            await script.presences("another room")
-            with core_of(made[0]).lock:
-                await_in_thread(CALLS[call](script))
-            assert "a web process has not confirmed that" in caplog.text
-            assert "'n0'" in caplog.text
-            await ended(eve, call)
-
-
-@pytest.mark.nightly
-@suspends
-@async_test
-async def test_a_hidden_worker_is_named_and_disconnects_when_it_recovers(caplog):
-    async with (
-        workers(1) as (worker,),
-        Node() as node,
-        browser(worker.port, "/socket/websocket") as ann,
-    ):
-        await ann.join("room", name="Ann")
-        await node.wait_for("web:room", timeout=WAIT_S)
-        (peer,) = node.peers()
-        with paused(worker.pid):
-            await until(lambda: not node.count("web:room"))
-            await Channels(by_token, node=node).disconnect("ann")
-            assert f"{peer.name!r} is hidden, and has been for " in caplog.text
-        assert await ann.until(lambda: ann.closed) == 3000
 
 
 # ---------------------------------------------------------------- replies
@@ -295,110 +244,6 @@ async def test_a_handler_that_hangs_does_not_hold_back_the_notice(call, monkeypa
         may_end.set()
 
 
-# ---------------------------------------------------------------- expiry
-
-
-class WallClock:
-    def __init__(self, patch):
-        self.now = time()
-        patch.setattr(expiry, "time", lambda: self.now)
-        patch.setattr(expiry, "CHECK_S", 0.005)
-
-
-async def by_params(join):
-    return Presence(join.token, expires_at=join.params.get("exp"))
-
-
-@async_test
-async def test_a_socket_is_closed_when_its_token_expires():
-    async def authorize(join):
-        return Presence(join.token, expires_at=time() + join.params["valid_s"])
-
-    async with site(authorize=authorize) as (sockets, _), Raw(sockets, "ann") as ann:
-        with pytest.raises(PushError, match="unauthorized"):
-            await ann.join("room", {"valid_s": -1})
-        began_at = time()
-        ann.send("room", "phx_join", {"valid_s": 0.5})
-        assert await ann.disconnected() == 3000
-        assert time() - began_at >= 0.5
-
-
-@async_test
-async def test_the_earliest_time_of_the_current_topics_counts(monkeypatch):
-    clock = WallClock(monkeypatch)
-    async with (
-        site(authorize=by_params) as (sockets, _),
-        TestClient(sockets, token="ann") as ann,
-        TestClient(sockets, token="bob") as bob,
-    ):
-
-        @sockets.on("rename")
-        async def rename(push):
-            await push.update({"name": "Anna"})
-            return {"exp": push.presence.expires_at}
-
-        await ann.join("left", {"exp": clock.now + 100})
-        await ann.join("renewed", {"exp": clock.now + 100})
-        await ann.join("renewed", {"exp": clock.now + 300})
-        await ann.join("room")
-        await ann.leave("left")
-        assert await ann.push("renewed", "rename") == {"exp": clock.now + 300}
-        await bob.join("room", {"exp": clock.now + 200})
-        await bob.leave("room")
-        clock.now += 200
-        assert await bob.disconnected() == 3000
-        assert await is_served(ann, sockets)
-        clock.now += 100
-        assert await ann.disconnected() == 3000
-
-
-@async_test
-async def test_expired_user_gets_no_message_while_the_timer_is_late(monkeypatch):
-    async def authorize(join):
-        return Presence(join.token, expires_at=time() + join.params["valid_s"])
-
-    async with (
-        site(authorize=authorize) as (sockets, _),
-        TestClient(sockets, token="ann") as ann,
-        TestClient(sockets, token="bob") as bob,
-    ):
-        await ann.join("room", {"valid_s": 100})
-        await bob.join("room", {"valid_s": 300})
-        with monkeypatch.context() as patch:
-            patch.setattr(expiry, "time", lambda: time() + 200)
-            await sockets.publish("room", {"too": "late"}, "probe")
-            assert await bob.receive("room", "probe") == {"too": "late"}
-        assert await is_served(ann, sockets)  # the first message that she gets
-
-
-def test_expires_at_is_kept_in_unix_seconds():
-    presence = Presence("ann", expires_at=datetime(2030, 1, 1, tzinfo=UTC))
-    assert presence == Presence("ann", expires_at=1_893_456_000)
-    assert pickle.loads(pickle.dumps(presence)) == presence
-    assert replace(presence, visible=False).expires_at == 1_893_456_000
-
-
-@pytest.mark.parametrize(
-    ("wrong", "rule"),
-    [
-        (datetime(2030, 1, 1), "have a time zone"),  # noqa: DTZ001
-        (1_893_456_000_000, "not in milliseconds"),
-        (10**400, "finite"),
-        (float("nan"), "finite"),
-        ("1893456000", "Unix seconds"),
-        (True, "Unix seconds"),
-    ],
-)
-def test_invalid_expires_at_is_rejected(wrong, rule):
-    with pytest.raises(ConfigError, match=f"expires_at must .*{rule}"):
-        Presence("ann", expires_at=wrong)
-
-
-def test_presence_from_a_pickle_of_0_4():
-    old = b"\x80\x02ccrdtpubsub.asgi.types\nPresence\nq\x00)\x81q\x01]q\x02(X\x03\x00\x00\x00annq\x03}q\x04X\x04\x00\x00\x00nameq\x05X\x03\x00\x00\x00Annq\x06s\x89eb."  # noqa: E501
-    assert pickle.loads(old) == Presence("ann", {"name": "Ann"}, False)
-
-
 # ---------------------------------------------------------------- arguments and tabs
 
 
@@ -435,7 +280,7 @@ async def test_invalid_arguments_remove_nobody():
 
 @async_test
 async def test_the_test_client_waits_for_tabs_and_names_what_happened_instead():
-    async with site() as (sockets, _), TestClient(sockets, token="7") as first:
+    async with site() as (sockets, node), TestClient(sockets, token="7") as first:
         await first.join("room")
         async with TestClient(sockets, token="7") as second:
             await second.join("room", {"tab": 2})
@@ -444,20 +289,14 @@ async def test_the_test_client_waits_for_tabs_and_names_what_happened_instead():
         await sockets.disconnect(7)
         with pytest.raises(ClosedError, match="closed with code 3000"):
             await first.removed("room")
-        await until(lambda: not sockets._service._rooms)
+        await until(lambda: node.stats().clients == 0)
 
 
 @async_test
 async def test_draining_worker_serves_its_browsers_and_their_logouts():
-    async def authorize(join):
-        return Presence(join.token)
-
-    async with (
-        three_workers("mesh", authorize) as (one, _, script),
-        TestClient(one, token="eve") as eve,
-    ):
+    async with three_workers() as (one, _, script), TestClient(one, token="eve") as eve:
         await eve.join("room")
-        async with draining((await one._service.node()).node):
+        async with draining(one.node):
             with pytest.raises(PushError, match="shutting down"):
                 await eve.join("lobby")
             assert [*await script.presences("room")] == ["eve"]

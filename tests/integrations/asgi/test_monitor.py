@@ -9,7 +9,7 @@ from crdtpubsub import ClosedError, Node
 from crdtpubsub._api.for_integrations import CLOSE_CODES, GAP_CAUSES
 from crdtpubsub._protocol.engine.effects import GapCause
 from crdtpubsub.asgi import Channels, Presence, PushError, TestClient, connection
-from tests.integrations.asgi.direct import by_token, site
+from tests.integrations.asgi.direct import Raw, by_token, site
 from tests.integrations.gaps import signal_gap
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, draining, nodes, until
@@ -91,12 +91,12 @@ async def test_joins_beyond_a_limit_or_during_a_drain():
 async def test_close_is_counted_and_logged_with_its_code(code, caplog):
     options = {"idle_s": 0.05} if code == 1001 else {"frame_bytes_max": 1024}
     async with site(**options) as (sockets, node):
-        async with TestClient(sockets, token="ann") as ann:
+        async with Raw(sockets, "ann") as ann:
             if code == 3000:
                 await ann.join("a")
                 await sockets.disconnect("ann")
             elif code != 1001:
-                ann._send("x" * (5 if code == 1007 else 2000))
+                ann.send_text("x" * (5 if code == 1007 else 2000))
             assert await ann.disconnected() == code
         assert counted(node, "closes_") == {str(code): 1}
         assert counted(node).keys().isdisjoint({"sockets", "topics"})
@@ -105,8 +105,8 @@ async def test_close_is_counted_and_logged_with_its_code(code, caplog):
 
 @async_test
 async def test_frame_above_the_limit_of_the_web_server_counts_as_too_big():
-    async with site() as (sockets, node), TestClient(sockets, token="ann") as ann:
-        ann._to_app.put_nowait({"type": "websocket.disconnect", "code": 1009})  # as uvicorn does
+    async with site() as (sockets, node), Raw(sockets, "ann") as ann:
+        ann.unread.put_nowait({"type": "websocket.disconnect", "code": 1009})  # as uvicorn does
         await until(lambda: counted(node, "closes_"))
         assert counted(node, "closes_") == {"1009": 1}
 

@@ -34,7 +34,7 @@ from crdtpubsub.asgi.origins import Origins
         ("ws", "", "null", False),
     ],
 )
-def test_page_must_match_the_site(scheme: str, host: str, origin: str, is_allowed: bool) -> None:
+def test_page_must_match_the_site(scheme, host, origin, is_allowed):
     scope = {"scheme": scheme, "headers": [(b"host", host.encode()), (b"origin", origin.encode())]}
     assert Origins(None).allow(scope) is is_allowed
     assert Origins([origin]).allow(scope)

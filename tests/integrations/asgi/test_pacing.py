@@ -1,14 +1,16 @@
 """Publishers wait for a worker that lags, but not for a browser; a full backlog keeps removals."""
 
 import asyncio
+from collections import Counter
+from unittest.mock import Mock
 
 import pytest
 
 from crdtpubsub import Config
-from crdtpubsub.asgi import Channels, rooms
+from crdtpubsub.asgi import Channels, Presence, TestClient, rooms
+from crdtpubsub.asgi.outbox import BrowserOutbox
 from tests.integrations.asgi.direct import Raw, by_token, site
 from tests.support.coroutines import async_test
-from tests.support.internals import core_of
 from tests.support.nodes import WAIT_S, nodes, until
 
 pytestmark = pytest.mark.net
@@ -51,20 +53,9 @@ async def test_publisher_waits_for_a_slow_worker(publisher, monkeypatch):
             assert numbers(ann) == [*range(FLOOD)]
 
 
-class Stalling(Raw):
-    def __init__(self, app, token):
-        super().__init__(app, token)
-        self.is_reading = asyncio.Event()
-        self.is_reading.set()
-
-    async def _take(self, sent):
-        await self.is_reading.wait()
-        await super()._take(sent)
-
-
 @async_test
-async def test_stalled_browser_slows_nobody():
-    async with site() as (sockets, _), Raw(sockets, "ann") as ann, Stalling(sockets, "bob") as bob:
+async def test_stalled_browser_slows_nobody_and_is_closed():
+    async with site() as (sockets, _), Raw(sockets, "ann") as ann, Raw(sockets, "bob") as bob:
         await ann.join("room")
         await bob.join("room")
         bob.is_reading.clear()
@@ -72,6 +63,7 @@ async def test_stalled_browser_slows_nobody():
         await until(lambda: len(numbers(ann)) == FLOOD)
         bob.is_reading.set()
         await until(lambda: bob.close_code == 1013)
+        assert (await ann.presences("room", 1)).keys() == {"ann"}
 
 
 @pytest.mark.parametrize("command", ["remove", "disconnect"])
@@ -91,11 +83,13 @@ async def test_full_backlog_keeps_a_removal(command, monkeypatch):
         await ann.join("room")
         await sockets.publish("room", {})
         await is_stuck.wait()
-        (backlog,) = core_of(node).clients.gap_mailboxes.values()
+
+        def counter(name):
+            return node.stats().counters[name]
 
         async def overflow():
-            dropped = backlog.dropped
-            while backlog.dropped < dropped + FLOOD:
+            dropped = counter("mailbox_dropped")
+            while counter("mailbox_dropped") < dropped + FLOOD:
                 await sockets.publish("room", {"text": TEXT})
 
         await overflow()
@@ -106,9 +100,42 @@ async def test_full_backlog_keeps_a_removal(command, monkeypatch):
         await overflow()
         may_go_on.set()
         if command == "remove":
-            await until(lambda: ann.events("phx_error") and not backlog.pending)
+            await until(lambda: ann.events("phx_error") and not counter("mailbox_bytes"))
             ann.send("room", "phx_join")
             await until(lambda: ann.events("phx_close"))
             assert ann.events("phx_close") == [{"reason": "banned"}]
         else:
             await until(lambda: ann.close_code == 3000)
+
+
+@async_test
+async def test_a_burst_to_a_small_room_lets_other_tasks_run(monkeypatch):
+    monkeypatch.setattr(rooms, "SENDS_MAX", 4)
+    sends, put = [0], BrowserOutbox.put  # for each loop iteration
+
+    def count(outbox, frame):
+        sends[-1] += 1
+        put(outbox, frame)
+
+    async with site() as (sockets, node), TestClient(sockets, token="ann") as ann:
+        await ann.join("room:1")
+        monkeypatch.setattr(BrowserOutbox, "put", count)
+        for number in range(40):
+            await node.publish("web:room:1", {"number": number})
+        while sum(sends) < 40:
+            sends.append(0)
+            await asyncio.sleep(0)
+        assert max(sends) <= 2 * rooms.SENDS_MAX
+        assert [(await ann.receive("room:1"))["number"] for _ in range(40)] == list(range(40))
+
+
+@async_test
+async def test_session_that_leaves_during_a_fan_out_gets_nothing(monkeypatch):
+    monkeypatch.setattr(rooms, "SENDS_MAX", 2)
+    room = rooms.Room("room", "web:room", Mock(), Counter(), "node")
+    sessions = [Mock(presence=Presence(str(number))) for number in range(7)]
+    for session in sessions:
+        room.add(session)
+    asyncio.get_running_loop().call_soon(room.remove, sessions[5])
+    await room.deliver(Mock(headers={}, data=1))
+    assert [session.outbox.put.call_count for session in sessions] == [1, 1, 1, 1, 1, 0, 1]

@@ -4,9 +4,7 @@ import asyncio
 import re
 import sys
 from base64 import b64encode
-from collections.abc import Iterator
 from importlib import import_module
-from pathlib import Path
 from typing import Final
 
 import pytest
@@ -26,7 +24,7 @@ PROGRAMS: Final = programs(PAGE) | programs("docs/guide/browsers/production.md")
 
 
 @pytest.fixture
-def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+def here(tmp_path, monkeypatch):
     """A directory with the programs of the pages, which can be imported."""
     for name, text in PROGRAMS.items():
         (tmp_path / name).write_text(text, "utf-8")
@@ -38,7 +36,7 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 
 
 @async_test
-async def test_handlers_and_user_count(here: Path) -> None:
+async def test_handlers_and_user_count(here):
     chat, count = import_module("chat"), import_module("count")
     async with (
         TestClient(chat.sockets, token="ann") as ann,
@@ -60,7 +58,7 @@ async def test_handlers_and_user_count(here: Path) -> None:
 
 @pytest.mark.slow
 @async_test
-async def test_a_script_that_ends_without_cleanup_loses_nothing(here: Path) -> None:
+async def test_a_script_that_ends_without_cleanup_loses_nothing(here):
     async with TestClient(import_module("chat").sockets, token="ann") as ann:
         await ann.join("room:1")
         script = (here / "notify.py").read_text("utf-8") + "notify('done'); import os; os._exit(0)"
@@ -70,9 +68,7 @@ async def test_a_script_that_ends_without_cleanup_loses_nothing(here: Path) -> N
 
 
 @async_test
-async def test_the_first_command_keeps_its_site_apart(
-    here: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_the_first_command_keeps_its_site_apart(here, monkeypatch):
     found = re.search(r"\n(\w+)=(\S+) uvicorn .* (chat:app)\n", (ROOT / PAGE).read_text("utf-8"))
     assert found
     variable, production, app = found.groups()

@@ -1,14 +1,14 @@
-"""Pages get registered dataclasses and models as plain JSON objects."""
+"""What pages get of a payload, such as a registered dataclass, and what is refused."""
 
 from dataclasses import dataclass
-from datetime import date
+from datetime import UTC, date, datetime
 from decimal import Decimal
 from enum import Enum
 
 import pytest
 
 from crdtpubsub import Codec, Node, PayloadError, PayloadTooLargeError
-from crdtpubsub.asgi import Channels, PushError, TestClient
+from crdtpubsub.asgi import Channels, Presence, PushError, TestClient
 from tests.integrations.asgi.direct import by_token, site
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S
@@ -33,6 +33,60 @@ class Score:
 
 CODEC = Codec.standard(Team, Move, Score)
 DAY = date(2030, 1, 2)
+NOON = datetime(2030, 1, 1, 12, tzinfo=UTC)
+
+
+@pytest.mark.parametrize("codec", [None, Codec.standard()], ids=["plain", "standard"])
+@async_test
+async def test_a_payload_is_delivered_or_refused(codec):
+    deep = []
+    for _ in range(2000):
+        deep = [deep]
+    async with site(codec=codec) as (sockets, node), TestClient(sockets, token="ann") as ann:
+        await ann.join("room")
+        clients = node.stats().clients
+        for payload in ({"a": b"x"}, [b"x"], {b"k": 1}, {(1, 2): 1}, {"at": NOON}, {1}, deep):
+            with pytest.raises(PayloadError):
+                await sockets.publish("room", payload)
+        with pytest.raises(PayloadError):
+            await sockets.publish("room", b"x", "e" * 256)
+        for payload, arrives in (
+            (bytearray(b"x"), b"x"),
+            ({1: (float("nan"),)}, {"1": [None]}),
+            ("text", {"data": "text"}),
+        ):
+            await sockets.publish("room", payload)
+            assert await ann.receive("room") == arrives
+        assert node.stats().clients == clients
+
+
+@async_test
+async def test_what_a_codec_turns_into_plain_data_is_delivered():
+    codec = Codec(datetime.isoformat, lambda table: table)
+    async with site(codec=codec) as (sockets, _), TestClient(sockets, token="ann") as ann:
+        await ann.join("room")
+        await sockets.publish("room", {"at": NOON})
+        assert await ann.receive("room") == {"at": NOON.isoformat()}
+
+
+@async_test
+async def test_metadata_that_browsers_cannot_read_is_an_error(caplog):
+    async def authorize(join):
+        return Presence("ann", {"picture": b"png" if join.topic == "bytes" else "url"})
+
+    async with site(authorize=authorize) as (sockets, _), TestClient(sockets) as ann:
+
+        @sockets.on("update")
+        async def update(push):
+            with pytest.raises(PayloadError, match="meta"):
+                await push.update({"picture": b"png"})
+
+        with pytest.raises(PushError, match="internal error"):
+            await ann.join("bytes")
+        assert "meta cannot be sent to browsers" in caplog.text
+        await ann.join("room")
+        await ann.push("room", "update")
+        assert await sockets.presences("room") == {"ann": [{"picture": "url"}]}
 
 
 @pytest.mark.parametrize(
@@ -44,7 +98,7 @@ DAY = date(2030, 1, 2)
     ],
 )
 @async_test
-async def test_objects_in_events_replies_and_metadata(value, plain) -> None:
+async def test_objects_in_events_replies_and_metadata(value, plain):
     async with site(codec=CODEC) as (sockets, node), TestClient(sockets, token="ann") as ann:
 
         @sockets.on("ask")
@@ -62,7 +116,7 @@ async def test_objects_in_events_replies_and_metadata(value, plain) -> None:
 
 
 @async_test
-async def test_worker_needs_no_codec_and_the_publisher_rejects_what_is_no_json() -> None:
+async def test_worker_needs_no_codec_and_the_publisher_rejects_what_is_no_json():
     async with (
         site() as (sockets, worker),
         TestClient(sockets, token="ann") as ann,
@@ -78,7 +132,7 @@ async def test_worker_needs_no_codec_and_the_publisher_rejects_what_is_no_json()
 
 
 @async_test
-async def test_edit_by_another_subscriber_does_not_reach_a_page() -> None:
+async def test_edit_by_another_subscriber_does_not_reach_a_page():
     async with site() as (sockets, node), TestClient(sockets, token="ann") as ann:
         audit = await node.subscribe("web:room")
         await ann.join("room")
@@ -88,7 +142,7 @@ async def test_edit_by_another_subscriber_does_not_reach_a_page() -> None:
 
 
 @async_test
-async def test_repeated_object_is_refused_before_it_is_encoded(caplog) -> None:
+async def test_repeated_object_is_refused_before_it_is_encoded(caplog):
     data = {"all": repeated()}
     async with site() as (sockets, _), TestClient(sockets, token="ann") as ann:
 

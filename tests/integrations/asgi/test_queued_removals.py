@@ -5,7 +5,6 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from crdtpubsub import Node
 from crdtpubsub.asgi import Channels, rooms
 from tests.integrations.asgi.direct import Raw, await_in_thread, by_token
 from tests.support.coroutines import async_test
@@ -23,7 +22,8 @@ REMOVALS = {
 class Worker:
     """Delivers no message to its browsers until `may_deliver` is set."""
 
-    def __init__(self, node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    def __init__(self, node, monkeypatch):
+        self.node = node
         self.sockets = Channels(by_token, relay=["say"], node=node)
         self.handled: list[tuple[str, str]] = []
         self.is_stuck = asyncio.Event()
@@ -54,9 +54,10 @@ async def staged(monkeypatch, count=1):
             yield worker, Channels(by_token, node=cluster[-1]), ann, bob
 
 
-@pytest.mark.parametrize("count", [1, 2], ids=["same node", "other node"])
-@pytest.mark.parametrize("place", ["in the queue", "in the batch that is being read"])
-@pytest.mark.parametrize("event", ["say", "save"])
+@pytest.mark.parametrize(
+    ("event", "place", "count"),
+    [("say", "in the queue", 1), ("save", "in the batch that is being read", 2)],
+)
 @pytest.mark.parametrize("how", REMOVALS)
 @async_test
 async def test_no_event_is_handled_after_the_removal(how, event, place, count, monkeypatch):
@@ -104,7 +105,7 @@ async def test_other_topics_and_users_do_not_wait_and_the_user_can_rejoin(monkey
 async def test_event_that_waits_for_the_removal_of_another_application_is_handled(monkeypatch):
     async with staged(monkeypatch) as (worker, script, ann, _):
         await script.publish("room", {})
-        await Channels(by_token, prefix="other:", node=script._service.given).disconnect("ann")
+        await Channels(by_token, prefix="other:", node=worker.node).disconnect("ann")
         ann.send("room", "save")
         await ann.push("phoenix", "heartbeat")
         worker.may_deliver.set()

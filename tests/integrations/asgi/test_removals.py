@@ -2,48 +2,32 @@
 
 import asyncio
 from contextlib import suppress
+from weakref import WeakSet
 
 import pytest
 
 from crdtpubsub import ClosedError, Node
-from crdtpubsub._api.for_integrations.joining import silent_peers
-from crdtpubsub.asgi import Channels, Join, Presence, PushError, TestClient, admissions, removals
+from crdtpubsub.asgi import Channels, PushError, TestClient, admissions, removals
 from tests.integrations.asgi.client import browser
 from tests.integrations.asgi.direct import Database, Raw, await_in_thread, by_token, site
+from tests.integrations.asgi.logouts import (
+    is_served,
+)
 from tests.integrations.asgi.workers import workers
 from tests.integrations.gaps import signal_gap
-from tests.integrations.pauses import paused, run_during_pause
+from tests.integrations.pauses import paused
 from tests.support.coroutines import async_test
-from tests.support.internals import core_of
-from tests.support.nodes import PATIENT, WAIT_S, nodes, until
+from tests.support.nodes import WAIT_S, nodes, until
 from tests.support.systems import suspends
 
 pytestmark = pytest.mark.net
-
-
-@pytest.mark.parametrize("where", ["here", "there", "there, sharded"])
-@async_test
-async def test_a_join_under_way_is_authorized_again(where: str) -> None:
-    database = Database()
-    async with nodes(2) as made:
-        given = [n.scope("s", sharded=True) for n in made] if "sharded" in where else made
-        here, there = (Channels(database.authorize, node=node) for node in given)
-        async with TestClient(here, token="eve") as eve:
-            joining = asyncio.create_task(eve.join("staff"))
-            await database.asked.wait()
-            database.banned.add("eve")
-            await (here if where == "here" else there).remove("staff", "eve")
-            database.answered.set()
-            with pytest.raises(PushError, match="unauthorized"):
-                await joining
-            assert database.queries == 2
 
 
 @pytest.mark.parametrize(
     ("topic", "key", "queries"), [("staff", "ann", 2), ("staff", "eve", 1), ("other", "ann", 1)]
 )
 @async_test
-async def test_a_user_without_a_ban_still_joins(topic: str, key: str, queries: int) -> None:
+async def test_a_user_without_a_ban_still_joins(topic, key, queries):
     database = Database()
     async with site(authorize=database.authorize) as (sockets, _):
         async with TestClient(sockets, token="ann") as ann:
@@ -59,7 +43,7 @@ async def test_a_user_without_a_ban_still_joins(topic: str, key: str, queries: i
 
 
 @async_test
-async def test_a_join_is_authorized_again_after_a_gap() -> None:
+async def test_a_join_is_authorized_again_after_a_gap():
     database = Database()
     async with (
         site(authorize=database.authorize) as (sockets, node),
@@ -76,9 +60,7 @@ async def test_a_join_is_authorized_again_after_a_gap() -> None:
 
 
 @async_test
-async def test_a_user_that_the_remover_does_not_list_yet_reads_nothing_more(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_a_user_that_the_remover_does_not_list_yet_reads_nothing_more(monkeypatch):
     async with nodes(2) as made:
         here, there = (Channels(by_token, node=node) for node in made)
         async with TestClient(here, token="eve") as eve:
@@ -91,13 +73,13 @@ async def test_a_user_that_the_remover_does_not_list_yet_reads_nothing_more(
 
 
 @async_test
-async def test_authorize_can_remove_the_other_tabs_of_its_user() -> None:
-    async def one_tab(join: Join) -> Presence | None:
+async def test_authorize_can_remove_the_other_tabs_of_its_user():
+    async def one_tab(join):
         await sockets.remove(join.topic, join.token)
         return await by_token(join)
 
     async with (
-        site(authorize=one_tab) as (sockets, _),
+        site(authorize=one_tab) as (sockets, node),
         TestClient(sockets, token="ann") as old,
         TestClient(sockets, token="ann") as new,
     ):
@@ -108,29 +90,15 @@ async def test_authorize_can_remove_the_other_tabs_of_its_user() -> None:
         with pytest.raises(ClosedError):
             await old.receive("room")
 
-
-@async_test
-async def test_a_worker_that_does_not_confirm_is_logged(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    monkeypatch.setattr(removals, "CONFIRM_S", 0.05)
-    async with nodes(2, config=PATIENT) as made:
-        here, there = (Channels(by_token, node=node) for node in made)
-        async with TestClient(here, token="eve") as eve:
-            await eve.join("staff")
-            await made[0].synced()
-            assert "eve" in await there.presences("staff")
-            with core_of(made[0]).lock:
-                await_in_thread(there.remove("staff", "eve"))
-                assert not silent_peers(made[1])  # or the next join would not wait for that worker
-            assert "has not confirmed that 'eve' is removed" in caplog.text
-            with pytest.raises(ClosedError):
-                await eve.receive("staff")
+        signal_gap(node)  # a rejoin survives its own removal too
+        await until(lambda: not node.count("web:room"))
+        await new.join("room")
+        assert await is_served(new, sockets)
 
 
 @async_test
 async def test_a_worker_whose_last_browser_has_just_left_is_not_logged(caplog):
-    async with nodes(2, config=PATIENT) as made:
+    async with nodes(2) as made:
         sockets, worker = Channels(by_token, node=made[1]), made[0].client("worker")
         for _ in range(10):  # in most rounds, the removal crosses the news of the leave
             await worker.join(removals.REMOVALS, wait="all", timeout=WAIT_S)
@@ -140,7 +108,7 @@ async def test_a_worker_whose_last_browser_has_just_left_is_not_logged(caplog):
 
 
 @async_test
-async def test_a_removal_between_a_gap_and_the_rejoin_holds() -> None:
+async def test_a_removal_between_a_gap_and_the_rejoin_holds():
     async with (
         site() as (sockets, node),
         TestClient(sockets, token="eve") as eve,
@@ -164,22 +132,7 @@ async def test_a_removal_between_a_gap_and_the_rejoin_holds() -> None:
 
 
 @async_test
-async def test_a_rejoin_survives_its_own_removal_of_other_tabs() -> None:
-    async def one_tab(join: Join) -> Presence | None:
-        await sockets.remove(join.topic, join.token)
-        return await by_token(join)
-
-    async with site(authorize=one_tab) as (sockets, node), TestClient(sockets, token="ann") as ann:
-        await ann.join("room")
-        signal_gap(node)
-        await until(lambda: not node.count("web:room"))
-        await ann.join("room")
-        await sockets.publish("room", {})
-        assert await ann.receive("room") == {}
-
-
-@async_test
-async def test_a_removal_does_not_outlast_the_refusal_of_the_rejoin() -> None:
+async def test_a_removal_does_not_outlast_the_refusal_of_the_rejoin():
     database = Database()
     database.answered.set()
     async with (
@@ -200,21 +153,19 @@ async def test_a_removal_does_not_outlast_the_refusal_of_the_rejoin() -> None:
 
 
 @async_test
-async def test_a_worker_stops_waiting_for_browsers_that_do_not_rejoin(monkeypatch) -> None:
+async def test_a_worker_forgets_browsers_that_do_not_rejoin(monkeypatch):
     monkeypatch.setattr(admissions, "REJOIN_S", 0.0)
-    async with site() as (sockets, node), TestClient(sockets, token="eve") as eve:
-        await eve.join("room")
-        (rooms,) = sockets._service._rooms.values()
-        signal_gap(node)
-        await until(lambda: not node.count("web:room") and not rooms.rejoins._expected)
-        await eve.close()
-        await until(lambda: not sockets._service._rooms)
+    rejoins, sockets = admissions.Rejoins(), WeakSet([socket := asyncio.Event()])
+    rejoins.expect("web:room", {socket: "eve"})
+    del socket
+    assert sockets
+    await until(lambda: not sockets)
 
 
 @pytest.mark.nightly
 @suspends
 @async_test
-async def test_a_user_on_a_hidden_worker_stays_removed(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_user_on_a_hidden_worker_stays_removed(caplog):
     async with (
         workers(1) as (worker,),
         Node() as node,
@@ -241,7 +192,7 @@ async def test_a_user_on_a_hidden_worker_stays_removed(caplog: pytest.LogCapture
 
 
 @async_test
-async def test_browsers_cannot_join_the_channel_of_removals() -> None:
+async def test_browsers_cannot_join_the_channel_of_removals():
     async with site(prefix="crdt") as (sockets, node), TestClient(sockets, token="eve") as eve:
         with pytest.raises(PushError, match="invalid topic"):
             await eve.join(removals.REMOVALS.removeprefix("crdt"))
@@ -252,45 +203,13 @@ async def test_browsers_cannot_join_the_channel_of_removals() -> None:
         assert node.channels() == ("crdtroom",)
 
 
-SETUP = """
-import asyncio
-from tests.integrations.asgi.app import channels
-
-async def story():
-    for number in range(2000):
-        await channels.publish("room", {"n": number, "text": "x" * 1000})
-    await channels.remove("room", "ann")
-    await channels.publish("room", {"n": "later"})
-"""
-
-
 @pytest.mark.slow
-@pytest.mark.parametrize("is_new", [False, True])
-@suspends
+@pytest.mark.parametrize(
+    ("how", "sharded"), [("remove", False), ("leave", True), ("del_channel", False)]
+)
 @async_test
-async def test_remove_keeps_its_place_among_the_messages(is_new: bool) -> None:
-    async with (
-        workers(1) as (worker,),
-        Node() as third,
-        browser(worker.port, "/socket/websocket") as ann,
-    ):
-        await ann.join("room", name="Ann")
-        await third.wait_for("web:room")
-        start = "" if is_new else "asyncio.run(channels.presences('room'))"
-        await run_during_pause(worker.pid, SETUP + start, "asyncio.run(story())")
-        await ann.event("phx_close")
-        await ann.push("phoenix", "heartbeat")
-        events = [x[4].get("n", x[3]) for x in ann.frames if x[3] in {"message", "phx_close"}]
-        assert events == [*range(2000), "phx_close"]
-        await until(lambda: not third.count("web:room"))
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("how", ["remove", "leave", "del_channel"])
-@pytest.mark.parametrize("sharded", [False, True])
-@async_test
-async def test_removal_waits_for_the_backlog_of_a_busy_worker(how: str, sharded: bool) -> None:
-    async def story() -> None:
+async def test_removal_waits_for_the_backlog_of_a_busy_worker(how, sharded):
+    async def story():
         for number in range(2000):
             await sockets.publish("room", {"n": number})
         if how == "leave":

@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.net, pytest.mark.nightly]
 
 @pytest.mark.parametrize("name", SERVERS)
 @async_test
-async def test_browsers_of_two_servers_share_a_room(name: str) -> None:
+async def test_browsers_of_two_servers_share_a_room(name):
     for package in name.split(" with "):
         reason = f"{package} is not installed: pip install -e '.[nightly]'"
         pytest.importorskip(package, reason=reason)
@@ -64,7 +64,7 @@ async def test_browsers_of_two_servers_share_a_room(name: str) -> None:
 
 @pytest.mark.parametrize("name", ["uvicorn", "hypercorn"])
 @async_test
-async def test_browsers_that_stop_reading_cost_bounded_memory(name: str) -> None:
+async def test_browsers_that_stop_reading_cost_bounded_memory(name):
     command = [part for part in SERVERS[name] if part != "--workers=2"]
     async with workers(1, command) as (one,), AsyncExitStack() as stack:
         path, plain = "/socket/websocket", {"compression": None}

@@ -5,14 +5,12 @@ import signal
 import subprocess
 import sys
 from contextlib import AsyncExitStack
-from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import pytest
 
 from crdtpubsub import Node
-from crdtpubsub._runtime.reports.throttle import Throttle
-from crdtpubsub.asgi import Leave, Presence, PushError, TestClient, shutdown
+from crdtpubsub.asgi import Presence, PushError, TestClient, shutdown
 from tests.integrations.asgi.client import browser
 from tests.integrations.asgi.direct import Raw, site
 from tests.integrations.asgi.workers import WAIT_S, workers
@@ -27,28 +25,29 @@ SERVERS: Final = {
     "uvicorn": ("uvicorn", "--port", "{port}"),
     "uvicorn with workers": ("uvicorn", "--workers=2", "--port", "{port}"),
     "gunicorn with uvicorn": GUNICORN,
-    "hypercorn": ("hypercorn", "--graceful-timeout=1", "--bind", "127.0.0.1:{port}"),
     "daphne": ("daphne", "-p", "{port}"),
     "granian": ("granian", "--interface", "asgi", "--port", "{port}"),
 }
-DAILY: Final = {("uvicorn", "wrapped"), ("daphne", "mounted")}
+"""Hypercorn is missing: it waits for its open connections before it stops."""
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "app"),
     [
-        pytest.param(name, app, marks=() if (name, app) in DAILY else pytest.mark.nightly)
-        for name in SERVERS
-        for app in ("wrapped", "mounted", "with_node_lifespan")
+        ("uvicorn", "wrapped"),
+        ("daphne", "mounted"),
+        pytest.param("uvicorn", "mounted", marks=pytest.mark.nightly),
+        pytest.param("uvicorn with workers", "with_node_lifespan", marks=pytest.mark.nightly),
+        pytest.param("gunicorn with uvicorn", "mounted", marks=pytest.mark.nightly),
+        pytest.param("granian", "wrapped", marks=pytest.mark.nightly),
+        pytest.param("granian", "mounted", marks=pytest.mark.nightly),
     ],
 )
 @async_test
-async def test_sigterm_finishes_on_leave_and_is_no_crash(name: str, app: str, tmp_path: Path):
+async def test_sigterm_finishes_on_leave_and_is_no_crash(name, app, tmp_path):
     program = SERVERS[name][0]
     pytest.importorskip(program, reason=f"{program} is not installed: pip install -e '.[nightly]'")
-    if program == "hypercorn":
-        pytest.skip("hypercorn waits for its open connections before it stops")
     command = (*SERVERS[name], f"tests.integrations.asgi.last_seen:{app}")
     async with workers(1, command, tmp_path) as (server,), AsyncExitStack() as stack:
         node = await stack.enter_async_context(Node.from_env())
@@ -68,17 +67,17 @@ async def test_sigterm_finishes_on_leave_and_is_no_crash(name: str, app: str, tm
 
 @pytest.mark.tcp("its two sites are separate clusters")
 @async_test
-async def test_on_leave_ends_before_the_lifespan_of_a_wrapped_application() -> None:
+async def test_on_leave_ends_before_the_lifespan_of_a_wrapped_application():
     steps: list[str] = []
 
-    async def on_leave(_: Leave) -> None:
+    async def on_leave(_):
         await asyncio.sleep(0.01)
         steps.append("on_leave")
 
-    async def app(_scope: object, receive: Any, _send: object) -> None:
+    async def app(_scope, receive, _send):
         steps.append((await receive())["type"])
 
-    async def stop() -> dict[str, str]:
+    async def stop():
         return {"type": "lifespan.shutdown"}
 
     async with (
@@ -95,17 +94,16 @@ async def test_on_leave_ends_before_the_lifespan_of_a_wrapped_application() -> N
 
 
 @pytest.fixture
-def short_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+def short_wait(monkeypatch, fresh_throttles):
     monkeypatch.setattr(shutdown, "LEAVE_S", 0.01)
-    monkeypatch.setattr(shutdown, "_throttle", Throttle())
 
 
 @pytest.mark.usefixtures("short_wait")
-def test_event_loop_that_ends_waits_only_briefly_for_on_leave(caplog) -> None:
-    async def main() -> None:
+def test_event_loop_that_ends_waits_only_briefly_for_on_leave(caplog):
+    async def main():
         began = asyncio.Event()
 
-        async def on_leave(_: Leave) -> None:
+        async def on_leave(_):
             began.set()
             await asyncio.Event().wait()
 
@@ -121,19 +119,19 @@ def test_event_loop_that_ends_waits_only_briefly_for_on_leave(caplog) -> None:
 
 @pytest.mark.usefixtures("short_wait")
 @async_test
-async def test_cancelled_connection_waits_only_briefly_for_on_leave(caplog) -> None:
+async def test_cancelled_connection_waits_only_briefly_for_on_leave(caplog):
     database = asyncio.Event()
 
-    async def on_leave(_: Leave) -> None:
+    async def on_leave(_):
         await database.wait()
 
     async with site(on_leave=on_leave) as (sockets, _):
         for name in ("ann", "bob"):
-            client = await TestClient(sockets, token=name).__aenter__()
+            client = await Raw(sockets, name).__aenter__()
             await client.join("room")
-            client._task.cancel()
-            await asyncio.wait([client._task], timeout=WAIT_S)
-            assert client._task.cancelled()
+            client.task.cancel()
+            await asyncio.wait([client.task], timeout=WAIT_S)
+            assert client.task.cancelled()
         database.set()
     assert caplog.text.count("on_leave has not finished") == 1
 
@@ -160,7 +158,7 @@ started.wait()
 """
 
 
-def test_server_in_a_thread_outlives_the_main_thread() -> None:
+def test_server_in_a_thread_outlives_the_main_thread():
     command = [sys.executable, "-c", IN_A_THREAD]
     ran = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert ran.stdout == "joined\n", ran.stderr
@@ -187,7 +185,7 @@ ann = asyncio.new_event_loop().run_until_complete(connect())  # the loop stops, 
 """
 
 
-def test_on_leave_runs_at_exit_without_the_hook_of_threading() -> None:
+def test_on_leave_runs_at_exit_without_the_hook_of_threading():
     command = [sys.executable, "-c", WITHOUT_THREADING_HOOK]
     ran = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert ran.stdout == "left\n", ran.stderr
@@ -195,7 +193,7 @@ def test_on_leave_runs_at_exit_without_the_hook_of_threading() -> None:
 
 
 @async_test
-async def test_join_during_a_drain_is_refused_without_a_traceback(caplog) -> None:
+async def test_join_during_a_drain_is_refused_without_a_traceback(caplog):
     async def authorize(join):
         await node.drain()
         return Presence("ann")

@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from crdtpubsub._api.for_integrations import open_client
 from crdtpubsub.asgi import Channels, TestClient
 from crdtpubsub.asgi.rooms import Rooms
 from tests.integrations.asgi.direct import by_token
@@ -14,7 +15,7 @@ from tests.support.nodes import until
 pytestmark = pytest.mark.net
 
 
-async def publish_and_remove(sockets: Channels) -> None:
+async def publish_and_remove(sockets):
     for number in range(20):
         await sockets.publish("room", {"number": number})
         await asyncio.sleep(0)
@@ -50,13 +51,18 @@ async def test_removal_that_follows_the_close_of_the_shared_client_causes_no_rep
     caplog, monkeypatch
 ):
     close_after_backlog = Rooms.close_after_backlog
-    sessions = []
+    sessions, shared_clients = [], []
+
+    def open_and_record(*arguments, **options):
+        shared_clients.append(client := open_client(*arguments, **options))
+        return client
 
     async def close_shared_client_first(rooms, session):
-        await rooms._client.close()
+        await shared_clients[0].close()
         await close_after_backlog(rooms, session)
         sessions.append(session)
 
+    monkeypatch.setattr("crdtpubsub.asgi.rooms.open_client", open_and_record)
     monkeypatch.setattr(Rooms, "close_after_backlog", close_shared_client_first)
     async with (
         silent_nodes(1, caplog) as (node,),

@@ -1,12 +1,12 @@
 """`TestClient`: what it passes to the application, and how it reports what went wrong."""
 
 import asyncio
-from typing import Any
+from time import monotonic
 
 import pytest
 
 from crdtpubsub import ClosedError, ConfigError
-from crdtpubsub.asgi import Join, Presence, Push, PushError, TestClient
+from crdtpubsub.asgi import Join, Presence, PushError, TestClient
 from tests.integrations.asgi.direct import site
 from tests.support.coroutines import async_test
 
@@ -14,11 +14,11 @@ pytestmark = pytest.mark.net
 
 
 @async_test
-async def test_a_connection_passes_through_the_framework() -> None:
+async def test_a_connection_passes_through_the_framework():
     starlette = pytest.importorskip("starlette.applications", reason="starlette is not installed")
     joins: list[Join] = []
 
-    async def authorize(join: Join) -> Presence:
+    async def authorize(join):
         joins.append(join)
         return Presence("ann")
 
@@ -40,11 +40,11 @@ async def test_a_connection_passes_through_the_framework() -> None:
 
 
 @async_test
-async def test_replies_events_and_presences() -> None:
+async def test_replies_events_and_presences():
     async with site() as (sockets, _), TestClient(sockets, token="ann") as ann:
 
         @sockets.on("echo")
-        async def echo(push: Push) -> Any:
+        async def echo(push):
             return push.payload
 
         await ann.join("room", {"name": "Ann"})
@@ -61,7 +61,7 @@ async def test_replies_events_and_presences() -> None:
 
 
 @async_test
-async def test_errors_name_what_happened() -> None:
+async def test_errors_name_what_happened(monkeypatch):
     async with site(frame_bytes_max=100) as (sockets, _):
         with pytest.raises(ClosedError, match="async with"):
             await TestClient(sockets).join("room")
@@ -75,16 +75,17 @@ async def test_errors_name_what_happened() -> None:
             with pytest.raises(ClosedError, match="not in 'room'"):
                 await ann.presences("room")
             await ann.join("room")
-            ann._timeout_s = 0
+            waiting = asyncio.create_task(ann.receive("room", "note"))
+            await asyncio.sleep(0)
+            monkeypatch.setattr(asyncio.get_running_loop(), "time", lambda: monotonic() + 10)
             with pytest.raises(TimeoutError, match="no event 'note' in 'room'"):
-                await ann.receive("room", "note")
-            ann._timeout_s = 10
+                await waiting
             with pytest.raises(ClosedError, match="1009"):
                 await ann.push("room", "message", bytes(100))
 
 
 @async_test
-async def test_receive_nothing_reports_events_and_keeps_them() -> None:
+async def test_receive_nothing_reports_events_and_keeps_them():
     async with site() as (sockets, _), TestClient(sockets, token="ann") as ann:
         await ann.join("room")
         await ann.join("other")
@@ -104,7 +105,7 @@ async def test_receive_nothing_reports_events_and_keeps_them() -> None:
 
 
 @async_test
-async def test_receive_nothing_works_after_a_removal_but_needs_a_connection() -> None:
+async def test_receive_nothing_works_after_a_removal_but_needs_a_connection():
     async with site() as (sockets, _), TestClient(sockets, token="ann") as ann:
         with pytest.raises(ClosedError, match="has not joined 'room'"):
             await ann.receive_nothing("room")
@@ -121,8 +122,8 @@ async def test_receive_nothing_works_after_a_removal_but_needs_a_connection() ->
 
 
 @async_test
-async def test_an_error_of_the_application_is_raised() -> None:
-    async def broken(*_: object) -> None:
+async def test_an_error_of_the_application_is_raised():
+    async def broken(*_):
         raise KeyError("session")
 
     with pytest.raises(KeyError, match="session"):
@@ -130,7 +131,7 @@ async def test_an_error_of_the_application_is_raised() -> None:
 
 
 @async_test
-async def test_browser_is_served_under_eager_tasks() -> None:
+async def test_browser_is_served_under_eager_tasks():
     asyncio.get_running_loop().set_task_factory(asyncio.eager_task_factory)
     async with site() as (sockets, _), TestClient(sockets, token="ann") as ann:
         await ann.join("room")

@@ -2,10 +2,10 @@
 
 import os
 import sys
-from collections.abc import Callable, Iterator
-from pathlib import Path
+from collections.abc import Callable
+from contextlib import contextmanager
 from time import monotonic
-from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -20,7 +20,8 @@ from django.test import override_settings
 
 from crdtpubsub._runtime.clients import message as message_module
 from crdtpubsub._runtime.io import loop_receiver
-from crdtpubsub.django import PubSubChannelLayer, inbox, listings, local
+from crdtpubsub.django import inbox, listings, local
+from tests.integrations.django.helpers import MAINTENANCE
 
 os.environ.setdefault("DJANGO_SETTINGS_MODULE", "tests.integrations.django.settings")
 
@@ -30,26 +31,43 @@ def _cluster(crdtpubsub_cluster: None) -> None:
     """Use the fixture that users have."""
 
 
-@pytest.fixture(params=["ChannelLayer", "PubSubChannelLayer"])
+@pytest.fixture(autouse=True)
 def backend(request, monkeypatch):
-    """Run a test with each layer. In the test's own process, both have the same limits."""
+    """The name of the layer under test, also in the test's processes: see `both_layers`."""
+    name = getattr(request, "param", "ChannelLayer")
     assert settings.SECRET_KEY  # loads the settings, before the variable or the override is set
-    monkeypatch.setenv("TEST_LAYER", request.param)
-    layer = {"BACKEND": f"crdtpubsub.django.{request.param}"}
-    monkeypatch.setattr(PubSubChannelLayer, "_default_capacity", 100)
-    monkeypatch.setattr(PubSubChannelLayer, "_default_expiry_s", 60)
-    with override_settings(CHANNEL_LAYERS={"default": layer}):
-        yield request.param
+    monkeypatch.setenv("TEST_LAYER", name)
+    with override_settings(CHANNEL_LAYERS={"default": {"BACKEND": f"crdtpubsub.django.{name}"}}):
+        yield name
+
+
+@pytest.fixture(autouse=True)
+def _maintenance_on_demand(monkeypatch):
+    monkeypatch.setattr(local, "sleep", MAINTENANCE.sleep)
+    yield
+    MAINTENANCE.wake()  # so that its threads notice the end of their nodes
+
+
+@contextmanager
+def database_at(path):
+    django.setup()
+    with patch.dict(connections.settings["default"], NAME=str(path)):
+        yield
+        connections.close_all()
+
+
+@pytest.fixture(scope="session")
+def empty_database(tmp_path_factory):
+    with database_at(path := tmp_path_factory.mktemp("django") / "empty.sqlite3"):
+        call_command("migrate", verbosity=0)
+    return path
 
 
 @pytest.fixture
-def ann(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
+def ann(empty_database, tmp_path):
     """A user in a new database."""
-    django.setup()
-    monkeypatch.setitem(connections.settings["default"], "NAME", str(tmp_path / "users.sqlite3"))
-    call_command("migrate", verbosity=0)
-    yield django.contrib.auth.get_user_model().objects.create_user("ann")
-    connections.close_all()
+    with database_at(empty_database.copy_into(tmp_path)):
+        yield django.contrib.auth.get_user_model().objects.create_user("ann")
 
 
 @pytest.fixture

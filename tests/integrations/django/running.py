@@ -16,7 +16,7 @@ from websockets.asyncio.client import ClientConnection, connect
 from websockets.exceptions import InvalidMessage
 
 from tests.support.forking import python
-from tests.support.processes.cluster import ROOT, STRICT, without_losses, without_slowness
+from tests.support.processes.cluster import ROOT, STRICT, without_slowness
 from tests.support.systems import WINDOWS
 
 WAIT_S: Final = 60.0
@@ -29,9 +29,7 @@ async def running(
     *command: str,
     strict: bool = True,
     quiet: bool = True,
-    lossy: bool = False,
     paused: bool = False,
-    skips: bool = False,
     **environ: str,
 ) -> AsyncIterator[asyncio.subprocess.Process]:
     """A process of the project; a `quiet` one has nothing to complain about."""
@@ -50,11 +48,9 @@ async def running(
         if process.returncode is None:
             process.terminate()
         async with asyncio.timeout(WAIT_S):
-            said = (without_losses if lossy else without_slowness)((await errors)[1].decode())
+            said = without_slowness((await errors)[1].decode())
         if paused:  # after a long pause, this warning is correct
             said = re.sub(r"(?m)^crdtpubsub: \S+ consumers may have missed messages.*\n", "", said)
-        if skips:  # a consumer has joined a group beside a hung process
-            said = re.sub(r"(?m)^crdtpubsub: \S+ subscribe_skipped: .*\n", "", said)
         assert not quiet or not said, said
     finally:
         with suppress(ProcessLookupError, PermissionError):  # the latter: macOS, for zombies

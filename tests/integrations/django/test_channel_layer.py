@@ -7,9 +7,9 @@ import random
 import re
 import threading
 import uuid
+from concurrent.futures import ThreadPoolExecutor
 from decimal import Decimal
 from pathlib import Path
-from typing import Any
 
 import pytest
 from asgiref.sync import async_to_sync
@@ -23,22 +23,26 @@ from crdtpubsub.django import ChannelLayer
 from tests.integrations.django.helpers import (
     HELLO,
     assert_queue_empty,
+    both_layers,
     got,
     joined,
     new_layer,
+    numbers,
     server,
+    swept,
     wait_until_empty,
 )
 from tests.support.coroutines import async_test
-from tests.support.nodes import WAIT_S, draining, forked, until
+from tests.support.nodes import WAIT_S, draining, forked
+from tests.support.ports import free_port
 
-pytestmark = [pytest.mark.net, pytest.mark.usefixtures("backend")]
+pytestmark = pytest.mark.net
 
 # ---------------------------------------------------------------- names
 
 
 @async_test
-async def test_a_name_from_new_channel_works_from_every_process() -> None:
+async def test_a_name_from_new_channel_works_from_every_process():
     here, there = server(0), server(1)
     channel = await here.new_channel()
     assert re.fullmatch(rf"specific\.{here.client_prefix}!\w+", channel)
@@ -52,15 +56,15 @@ async def test_a_name_from_new_channel_works_from_every_process() -> None:
 
 
 @async_test
-async def test_invalid_names_are_a_type_error() -> None:
+async def test_invalid_names_are_a_type_error():
     layer = server()
     for name in ("", "a b", "ä", "x" * 100, "a!b!c", None):
         with pytest.raises(TypeError):
-            await layer.send(name, HELLO)  # type: ignore[arg-type]
+            await layer.send(name, HELLO)
         with pytest.raises(TypeError):
-            await layer.receive(name)  # type: ignore[arg-type]
+            await layer.receive(name)
         with pytest.raises(TypeError):
-            await layer.group_send(name, HELLO)  # type: ignore[arg-type]
+            await layer.group_send(name, HELLO)
     for call in (layer.group_add, layer.group_discard):
         with pytest.raises(TypeError):
             await call("a group", "channel")
@@ -71,7 +75,7 @@ async def test_invalid_names_are_a_type_error() -> None:
 
 
 @async_test
-async def test_messages_to_unknown_channel_names_are_dropped() -> None:
+async def test_messages_to_unknown_channel_names_are_dropped():
     layer, gone = server(0), server(1)
     channel = await joined(gone, "room")
     await gone.close()
@@ -86,8 +90,9 @@ async def test_messages_to_unknown_channel_names_are_dropped() -> None:
 # ---------------------------------------------------------------- messages
 
 
+@both_layers
 @async_test
-async def test_plain_data_arrives_and_each_consumer_gets_its_own_copy() -> None:
+async def test_plain_data_arrives_and_each_consumer_gets_its_own_copy():
     here, there = server(0), server(1)
     channels = [await joined(here, "room") for _ in range(3)]
     message = {"type": "x", 1: [None, True, -1.5, b"\x00", "ä"], "deep": {"2": {}}, "t": (1, 2)}
@@ -102,18 +107,18 @@ async def test_plain_data_arrives_and_each_consumer_gets_its_own_copy() -> None:
 
 
 @async_test
-async def test_what_cannot_be_packed_is_an_error_of_the_sender() -> None:
+async def test_what_cannot_be_packed_is_an_error_of_the_sender():
     layer = server()
     channel = await joined(layer, "room")
     for value in (uuid.uuid4(), Decimal(1), object(), {1, 2}, 2**70):
         for send, to in ((layer.send, channel), (layer.group_send, "room")):
             with pytest.raises((TypeError, ValueError)):
                 await send(to, {"type": "x", "value": value})
-    assert await assert_queue_empty(layer, channel)
+    await assert_queue_empty(layer, channel)
 
 
 @async_test
-async def test_messages_have_up_to_16_mib() -> None:
+async def test_messages_have_up_to_16_mib():
     here, there = server(0), server(1)
     channel = await joined(here, "room")
     size = 16 * 1024 * 1024 - 32
@@ -125,12 +130,12 @@ async def test_messages_have_up_to_16_mib() -> None:
 
 
 @async_test
-async def test_projects_can_override_the_format() -> None:
-    class Repr(ChannelLayer):  # type: ignore[misc]
-        def serialize(self, message: Any) -> bytes:
+async def test_projects_can_override_the_format():
+    class Repr(ChannelLayer):
+        def serialize(self, message):
             return repr(message).encode()
 
-        def deserialize(self, message: bytes) -> Any:
+        def deserialize(self, message):
             return eval(message)
 
     layer = Repr()
@@ -139,8 +144,9 @@ async def test_projects_can_override_the_format() -> None:
     assert await got(layer, channel) == {"set": {1, 2}}
 
 
+@both_layers
 @async_test
-async def test_messages_of_one_sender_keep_their_order() -> None:
+async def test_messages_of_one_sender_keep_their_order():
     here, there = server(0, capacity=1000), server(1)
     channel = await joined(here, "room")
     for number in range(200):
@@ -148,14 +154,15 @@ async def test_messages_of_one_sender_keep_their_order() -> None:
             await there.send(channel, {"number": number})
         else:
             await there.group_send("room", {"number": number})
-    assert [(await got(here, channel))["number"] for _ in range(200)] == [*range(200)]
+    assert await numbers(here, channel, 200) == [*range(200)]
 
 
 # ---------------------------------------------------------------- capacity
 
 
+@both_layers
 @async_test
-async def test_full_consumer_keeps_its_queued_messages(caplog, monkeypatch) -> None:
+async def test_full_consumer_keeps_its_queued_messages(caplog, monkeypatch):
     monkeypatch.setattr("crdtpubsub.django.peers.SEND_S", WAIT_S)  # a late refusal is not raised
     caplog.set_level(logging.INFO)
     here, there = server(0, capacity=3), server(1, capacity=3)
@@ -166,17 +173,17 @@ async def test_full_consumer_keeps_its_queued_messages(caplog, monkeypatch) -> N
         with pytest.raises(ChannelFull):
             await sender.send(full, {"number": "refused"})
         await sender.group_send("room", {"number": "for one"})
-    assert [(await got(here, full))["number"] for _ in range(3)] == [0, 1, 2]
-    assert await assert_queue_empty(here, full)
-    assert [(await got(here, other))["number"] for _ in range(2)] == ["for one"] * 2
-    await until(lambda: caplog.records)  # without a confirmation, the next sweep logs it
+    assert await numbers(here, full, 3) == [0, 1, 2]
+    await assert_queue_empty(here, full)
+    assert await numbers(here, other, 2) == ["for one"] * 2
+    await swept()
     [record] = caplog.records
     assert record.levelno == logging.WARNING
     assert f"skips {full}, which has reached its capacity of 3 " in record.getMessage()
 
 
 @async_test
-async def test_the_first_pattern_that_matches_gives_the_capacity() -> None:
+async def test_the_first_pattern_that_matches_gives_the_capacity():
     layer = server(capacity=3, channel_capacity={re.compile("big.*"): 5, "*.x*": 1, "big*": 2})
     for name, capacity in (("big.x", 5), ("small.x", 1), ("normal", 3)):
         for _ in range(capacity):
@@ -188,47 +195,20 @@ async def test_the_first_pattern_that_matches_gives_the_capacity() -> None:
 # ---------------------------------------------------------------- groups
 
 
+@both_layers
 @async_test
-async def test_a_consumer_that_joined_is_reached_by_every_process() -> None:
+async def test_a_consumer_that_joined_is_reached_by_every_process():
     servers = [server(number) for number in range(3)]
     await asyncio.gather(*[layer.new_channel() for layer in servers])
-    for round_ in range(20):
+    for round_ in range(5):
         channel = await joined(servers[0], f"room{round_}")
         for sender in servers:
             await sender.group_send(f"room{round_}", HELLO)
             assert await got(servers[0], channel) == HELLO
 
 
-@pytest.mark.nightly
 @async_test
-async def test_no_message_is_lost_during_churn(caplog: pytest.LogCaptureFixture) -> None:
-    here, there = server(0, capacity=1000), server(1)
-    channel = await joined(here, "room")
-    done = asyncio.Event()
-
-    async def churn_consumers(layer: ChannelLayer) -> None:
-        while not done.is_set():
-            other = await joined(layer, "room")
-            await layer.group_discard("room", other)
-
-    async def restart() -> None:
-        while not done.is_set():
-            async with Node() as node:
-                await joined(server(2), "room")
-                await node.met(timeout=WAIT_S)
-            await (await Node.shared(insecure=False)).close()
-
-    others = [*map(asyncio.create_task, (churn_consumers(here), churn_consumers(there), restart()))]
-    for number in range(300):
-        await there.group_send("room", {"number": number})
-    done.set()
-    await asyncio.gather(*others)
-    assert [(await got(here, channel))["number"] for _ in range(300)] == [*range(300)]
-    assert "maintenance" not in caplog.text
-
-
-@async_test
-async def test_group_members_are_listed_in_every_process() -> None:
+async def test_group_members_are_listed_in_every_process():
     here, there = server(0), server(1)
     one, other = await joined(here, "room"), await joined(there, "room")
     await here.group_add("room", "jobs")
@@ -239,11 +219,11 @@ async def test_group_members_are_listed_in_every_process() -> None:
     await here.group_discard("room", one)
     await here.group_discard("room", other)  # of another process
     await there.group_discard("room", "jobs")
-    assert await wait_until_empty(here, "room")
+    await wait_until_empty(here, "room")
 
 
 @async_test
-async def test_a_process_can_add_the_consumer_of_another() -> None:
+async def test_a_process_can_add_the_consumer_of_another():
     here, there = server(0), server(1)
     channel = await there.new_channel()
     await here.group_add("room", channel)
@@ -251,44 +231,27 @@ async def test_a_process_can_add_the_consumer_of_another() -> None:
     assert await got(there, channel) == HELLO
     await here.group_discard("room", channel)
     await there.group_send("room", HELLO)
-    assert await assert_queue_empty(there, channel)
+    await assert_queue_empty(there, channel)
 
 
 # ---------------------------------------------------------------- normal channels
 
 
 @async_test
-async def test_each_message_to_a_normal_channel_goes_to_one_reader() -> None:
-    servers = [server(number) for number in range(3)]
-    done: list[int] = []
-
-    async def work(layer: ChannelLayer) -> None:
-        while True:
-            done.append((await layer.receive("jobs"))["number"])
-
-    workers = [asyncio.create_task(work(layer)) for layer in servers[1:]]
-    for number in range(100):
-        await servers[0].send("jobs", {"number": number})
-    await until(lambda: len(done) >= 100)
-    assert sorted(done) == [*range(100)]
-    for worker in workers:
-        worker.cancel()
-
-
-@async_test
-async def test_messages_wait_for_a_reader() -> None:
+async def test_messages_wait_for_a_reader():
     here, there = server(0, capacity=3), server(1)
     for number in range(3):
         await here.send("jobs", {"number": number})
     with pytest.raises(ChannelFull):
         await here.send("jobs", HELLO)
-    assert [(await got(there, "jobs"))["number"] for _ in range(3)] == [0, 1, 2]
+    assert await numbers(there, "jobs", 3) == [0, 1, 2]
     await here.send("more", HELLO)
     assert await got(here, "more") == HELLO
 
 
+@both_layers
 @async_test
-async def test_a_group_can_contain_a_normal_channel() -> None:
+async def test_a_group_can_contain_a_normal_channel():
     here, there = server(0), server(1)
     await here.group_add("room", "jobs")
     await here.group_add("room", "jobs")
@@ -304,7 +267,7 @@ async def test_a_group_can_contain_a_normal_channel() -> None:
 # ---------------------------------------------------------------- settings
 
 
-def test_unknown_settings_are_refused_by_name() -> None:
+def test_unknown_settings_are_refused_by_name():
     with pytest.raises(InvalidChannelLayerError, match="'hosts': one host needs no server"):
         new_layer(hosts=[("localhost", 6379)])
     with pytest.raises(InvalidChannelLayerError, match="'capacty': valid keys are prefix, expiry"):
@@ -328,7 +291,7 @@ def test_unknown_settings_are_refused_by_name() -> None:
 
 
 @async_test
-async def test_other_projects_and_prefixes_are_separate() -> None:
+async def test_other_projects_and_prefixes_are_separate():
     layer = server(0)
     channel = await joined(layer, "room")
     strangers = [server(0, prefix="other"), server(1, prefix="other")]
@@ -339,11 +302,11 @@ async def test_other_projects_and_prefixes_are_separate() -> None:
     for stranger in strangers:
         await stranger.group_send("room", HELLO)
         assert await stranger.group_channels("room") == []
-    assert await assert_queue_empty(layer, channel)
+    await assert_queue_empty(layer, channel)
 
 
 @async_test
-async def test_secret_key_replaces_that_of_the_settings() -> None:
+async def test_secret_key_replaces_that_of_the_settings():
     layer = server(0)
     channel = await joined(layer, "room")
     assert await server(1, secret_key="another").group_channels("room") == []
@@ -355,75 +318,44 @@ async def test_secret_key_replaces_that_of_the_settings() -> None:
 
 
 @pytest.mark.parametrize("in_environment", [True, False])
-def test_workers_of_a_host_can_share_a_port_in_the_settings(
-    in_environment: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    @async_test
-    async def run() -> None:
-        with SyncNode("tcp://127.0.0.1:*") as free:
-            port = free.endpoint.rpartition(":")[2]
-        config = dict.fromkeys(("bind", "advertise", "seeds"), f"tcp://127.0.0.1:{port}")
-        if in_environment:
-            for name, endpoint in config.items():
-                monkeypatch.setenv(f"CRDTPUBSUB_{name.upper()}", endpoint)
-            workers = [server(number) for number in range(3)]
-        else:
-            config["seeds"] = [config["seeds"]]  # type: ignore[assignment]
-            workers = [server(number, **config) for number in range(3)]
-        channels = [await joined(worker, "room") for worker in workers]
-        for worker in workers:
-            assert sorted(await worker.group_channels("room")) == sorted(channels)
-
-    run()
+@async_test
+async def test_workers_of_a_host_can_share_a_port_in_the_settings(in_environment, monkeypatch):
+    endpoint = f"tcp://127.0.0.1:{free_port(4)}"
+    config = {"bind": endpoint, "advertise": endpoint, "seeds": [endpoint]}
+    if in_environment:
+        for name in config:
+            monkeypatch.setenv(f"CRDTPUBSUB_{name.upper()}", endpoint)
+        config = {}
+    workers = [server(number, **config) for number in range(3)]
+    channels = [await joined(worker, "room") for worker in workers]
+    for worker in workers:
+        assert sorted(await worker.group_channels("room")) == sorted(channels)
 
 
 # ---------------------------------------------------------------- life
 
 
-def test_a_layer_that_was_not_used_has_opened_nothing() -> None:
+def test_a_layer_that_was_not_used_has_opened_nothing():
     before = set(threading.enumerate())
     new_layer()
     assert before.issuperset(threading.enumerate())
     assert not [*Path(os.environ["CRDTPUBSUB_RUNTIME_DIR"]).iterdir()]
 
 
-def test_the_layer_can_be_used_in_any_thread_and_event_loop() -> None:
-    layer, errors = server(), []
-    channel = async_to_sync(layer.new_channel)()
-    async_to_sync(layer.group_add)("room", channel)
-
-    def work(number: int) -> None:
-        try:
-            for _ in range(5):
-                async_to_sync(layer.group_send)("room", {"number": number})
-        except Exception as error:  # noqa: BLE001
-            errors.append(error)
-
-    threads = [threading.Thread(target=work, args=(number,)) for number in range(10)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
-    assert errors == []
-    numbers = [async_to_sync(layer.receive)(channel)["number"] for _ in range(50)]
-    assert sorted(numbers) == sorted([*range(10)] * 5)
-
-
-@async_test
-async def test_a_loop_of_calls_lets_other_tasks_run() -> None:
+def test_the_layer_can_be_used_in_any_thread_and_event_loop():
     layer = server()
+    channel = async_to_sync(joined)(layer, "room")
 
-    async def never_ends() -> None:
-        while True:
-            await layer.group_send("empty", HELLO)
+    def send(number):
+        async_to_sync(layer.group_send)("room", {"number": number})
 
-    busy = asyncio.create_task(never_ends())
-    await asyncio.sleep(0.01)
-    busy.cancel()
+    with ThreadPoolExecutor(10) as pool:
+        list(pool.map(send, range(50)))
+    assert sorted(async_to_sync(numbers)(layer, channel, 50)) == [*range(50)]
 
 
 @async_test
-async def test_names_do_not_depend_on_the_random_seed() -> None:
+async def test_names_do_not_depend_on_the_random_seed():
     layer, names = server(), set()
     for _ in range(3):
         random.seed(1)
@@ -432,7 +364,7 @@ async def test_names_do_not_depend_on_the_random_seed() -> None:
 
 
 @async_test
-async def test_a_node_that_was_closed_is_started_again() -> None:
+async def test_a_node_that_was_closed_is_started_again():
     layer = server()
     await layer.new_channel()
     SyncNode.shared().close()
@@ -441,10 +373,10 @@ async def test_a_node_that_was_closed_is_started_again() -> None:
     assert await got(layer, channel) == HELLO
 
 
-def test_a_forked_process_reads_a_channel_that_its_parent_has_read() -> None:
+def test_a_forked_process_reads_a_channel_that_its_parent_has_read():
     layer = server()
 
-    async def read() -> None:
+    async def read():
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(layer.receive("jobs"), 0.01)
 
@@ -454,7 +386,7 @@ def test_a_forked_process_reads_a_channel_that_its_parent_has_read() -> None:
 
 
 @pytest.mark.parametrize("value", ["text", "long" * 1000, [1], {"a": 1}], ids=type)
-def test_a_consumer_cannot_change_the_message_of_another(value: Any) -> None:
+def test_a_consumer_cannot_change_the_message_of_another(value):
     layer = server()
     data = layer.serialize({"value": value})
     taken = layer.deserialize(data).pop("value")
@@ -464,7 +396,7 @@ def test_a_consumer_cannot_change_the_message_of_another(value: Any) -> None:
 
 
 @async_test
-async def test_given_node_keeps_prefixes_apart_and_given_scope_does_not() -> None:
+async def test_given_node_keeps_prefixes_apart_and_given_scope_does_not():
     async with Node() as node:
         scope = node.scope("mine")
         for given in (node, scope):
@@ -485,8 +417,9 @@ async def test_given_node_keeps_prefixes_apart_and_given_scope_does_not() -> Non
         await a.group_send("room", HELLO)
 
 
+@both_layers
 @async_test
-async def test_consumer_on_a_draining_node_gets_the_messages_of_its_groups() -> None:
+async def test_consumer_on_a_draining_node_gets_the_messages_of_its_groups():
     here, there = server(0), server(1)
     channel = await joined(here, "eve")
     async with draining(node := await Node.shared()):

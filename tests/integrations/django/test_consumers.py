@@ -3,11 +3,12 @@
 import asyncio
 import gc
 import threading
-from collections.abc import Callable
 from contextlib import closing
 from functools import partial
+from itertools import chain, repeat
 from time import monotonic
-from typing import Any, ClassVar, Final
+from typing import ClassVar, Final
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 from channels import consumer as channels_consumer
@@ -19,44 +20,48 @@ from django.test import override_settings
 
 from crdtpubsub import Client, ClosedError
 from crdtpubsub._runtime.reports.throttle import SUBJECTS_MAX
-from crdtpubsub.django import ChannelLayer, inbox, inboxes, local
-from crdtpubsub.django.limits import Capacity
+from crdtpubsub.django import inbox, inboxes, local
+from crdtpubsub.django.addressing import READERS
 from tests.integrations.django.helpers import (
     DAY_S,
     HELLO,
     assert_queue_empty,
+    both_layers,
     got,
     joined,
+    node_of,
+    numbers,
+    scope_of,
     server,
     swept,
     wait_until_empty,
 )
 from tests.support.coroutines import async_test
-from tests.support.nodes import WAIT_S
+from tests.support.nodes import WAIT_S, Resources
 from tests.support.private_parts import renamed, task_without
 from tests.support.processes.cluster import until
 
-pytestmark = [pytest.mark.net, pytest.mark.usefixtures("backend")]
+pytestmark = pytest.mark.net
 
 EXPIRY_S: Final = 60.0
 
 
 @pytest.fixture(autouse=True)
-def _sweep_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(local, "SWEEP_S", 0.002)
+def _sweep_often(monkeypatch):
+    monkeypatch.setattr(local, "SWEEP_S", 0.02)
 
 
-class Chat(AsyncJsonWebsocketConsumer):  # type: ignore[misc]
+class Chat(AsyncJsonWebsocketConsumer):
     """A consumer that never leaves its group by itself."""
 
     groups: ClassVar[list[str]] = []
     began, done = asyncio.Event(), asyncio.Event()
 
-    async def connect(self) -> None:
+    async def connect(self):
         await self.channel_layer.group_add("room", self.channel_name)
         await self.accept()
 
-    async def receive_json(self, content: Any, **_: Any) -> None:
+    async def receive_json(self, content, **_):
         if content == "fail":
             raise RuntimeError
         if content == "ask":
@@ -65,27 +70,27 @@ class Chat(AsyncJsonWebsocketConsumer):  # type: ignore[misc]
             content = (await self.channel_layer.receive(reply_to))["text"]
         await self.channel_layer.group_send("room", {"type": "chat.message", "text": content})
 
-    async def chat_message(self, event: dict[str, Any]) -> None:
+    async def chat_message(self, event):
         if event["text"] == "work":
             Chat.began.set()
             await Chat.done.wait()
         await self.send_json(event["text"])
 
 
-async def connected() -> WebsocketCommunicator:
+async def connected():
     socket = WebsocketCommunicator(Chat.as_asgi(), "/")
     assert (await socket.connect(timeout=WAIT_S))[0]
     return socket
 
 
-async def said(socket: WebsocketCommunicator, text: str) -> bool:
+async def said(socket, text):
     """Return whether `text` is the next message to the browser."""
     return bool(await socket.receive_json_from(timeout=WAIT_S) == text)
 
 
 @pytest.mark.parametrize("setting", ["capacity", "expiry"])
 @async_test
-async def test_busy_consumer_that_loses_messages_is_a_warning(setting, later, caplog) -> None:
+async def test_busy_consumer_that_loses_messages_is_a_warning(setting, later, caplog):
     """The sender is another process."""
     channel_layers.set("default", server(**{setting: 100 if setting == "capacity" else EXPIRY_S}))
     Chat.began, Chat.done = asyncio.Event(), asyncio.Event()
@@ -105,19 +110,20 @@ async def test_busy_consumer_that_loses_messages_is_a_warning(setting, later, ca
     assert f"raise {setting} in the CONFIG" in record.getMessage()
 
 
+@both_layers
 @async_test
-async def test_consumer_that_ended_in_its_group_is_no_warning(caplog) -> None:
+async def test_consumer_that_ended_in_its_group_is_no_warning(caplog):
     channel_layers.set("default", server(capacity=100))
     socket, layer = await connected(), get_channel_layer()
     await socket.disconnect(timeout=WAIT_S)
     for _ in range(110):
         await layer.group_send("room", HELLO)
-    layer._local.inboxes.report_losses()
+    await swept()
     assert caplog.messages == []
 
 
 @async_test
-async def test_full_normal_channel_in_a_group_is_a_warning(caplog) -> None:
+async def test_full_normal_channel_in_a_group_is_a_warning(caplog):
     layer = server(capacity=1)
     await layer.group_add("room", "mail")
     for _ in range(2):
@@ -126,14 +132,14 @@ async def test_full_normal_channel_in_a_group_is_a_warning(caplog) -> None:
 
 
 @async_test
-async def test_a_consumer_that_ended_leaves_its_groups(later: Callable[[float], None]) -> None:
+async def test_a_consumer_that_ended_leaves_its_groups(later):
     one, other = await connected(), await connected()
     layer = get_channel_layer()
     assert len(await layer.group_channels("room")) == 2
     await one.disconnect(timeout=WAIT_S)
     later(inbox.GONE_S)
 
-    async def alone() -> bool:
+    async def alone():
         return len(await layer.group_channels("room")) == 1
 
     await until(alone)
@@ -141,34 +147,34 @@ async def test_a_consumer_that_ended_leaves_its_groups(later: Callable[[float], 
     assert await said(other, "hello")
     await other.disconnect(timeout=WAIT_S)
     later(2 * inbox.GONE_S)
-    assert await wait_until_empty(layer, "room")
+    await wait_until_empty(layer, "room")
 
 
 @async_test
-async def test_a_consumer_that_failed_leaves_its_groups(later: Callable[[float], None]) -> None:
+async def test_a_consumer_that_failed_leaves_its_groups(later):
     """Channels does not cancel `receive` after an error of the other task."""
     layer = get_channel_layer()
 
-    async def broken_socket() -> None:
+    async def broken_socket():
         await asyncio.sleep(0)
         raise ConnectionError
 
-    async def consumer() -> None:
+    async def consumer():
         receive = partial(layer.receive, await joined(layer, "room"))
         await await_many_dispatch([broken_socket, receive], print)
 
     with pytest.raises(ConnectionError):
         await asyncio.create_task(consumer())
-    await swept(layer)
+    await swept()
     later(inbox.GONE_S)
-    assert await wait_until_empty(layer, "room")
+    await wait_until_empty(layer, "room")
 
 
 @pytest.mark.parametrize("part", ["tasks", "await_many_dispatch"])
 @async_test
 async def test_consumer_leaves_at_expiry_if_channels_renames_a_part(
-    part: str, later, missing_parts, monkeypatch
-) -> None:
+    part, later, missing_parts, monkeypatch
+):
     dispatch = renamed(await_many_dispatch, part, "other")
     call = renamed(
         channels_consumer.AsyncConsumer.__call__, "await_many_dispatch", dispatch.__name__
@@ -182,20 +188,20 @@ async def test_consumer_leaves_at_expiry_if_channels_renames_a_part(
         assert await said(socket, "hello")
         await socket.disconnect(timeout=WAIT_S)
     later(EXPIRY_S + 1)
-    assert await wait_until_empty(get_channel_layer(), "room")
+    await wait_until_empty(get_channel_layer(), "room")
     (warning,) = missing_parts()
     assert part in warning
     assert "stays in its groups until expiry" in warning
 
 
 @async_test
-async def test_receive_continues_if_its_task_hides_its_callbacks(later, missing_parts) -> None:
+async def test_receive_continues_if_its_task_hides_its_callbacks(later, missing_parts):
     layer = server()
     channel = await asyncio.create_task(joined(layer, "room"))
     receiving = task_without("_callbacks", layer.receive(channel))
     await until(lambda: bool(missing_parts()))
     later(DAY_S)
-    await swept(layer)
+    await swept()
     await layer.group_send("room", HELLO)
     assert await receiving == HELLO
     (warning,) = missing_parts()
@@ -203,18 +209,18 @@ async def test_receive_continues_if_its_task_hides_its_callbacks(later, missing_
 
 
 @async_test
-async def test_live_consumer_never_expires(later: Callable[[float], None]) -> None:
+async def test_live_consumer_never_expires(later):
     socket = await connected()
     layer = get_channel_layer()
     later(DAY_S)
-    await swept(layer)
+    await swept()
     await layer.group_send("room", {"type": "chat.message", "text": "hello"})
     assert await said(socket, "hello")
     Chat.began, Chat.done = asyncio.Event(), asyncio.Event()
     await layer.group_send("room", {"type": "chat.message", "text": "work"})
     await Chat.began.wait()
     later(2 * DAY_S)
-    await swept(layer)
+    await swept()
     assert len(await layer.group_channels("room")) == 1
     await layer.group_send("room", {"type": "chat.message", "text": "after"})
     Chat.done.set()
@@ -224,12 +230,10 @@ async def test_live_consumer_never_expires(later: Callable[[float], None]) -> No
 
 
 @async_test
-async def test_a_reader_may_outlive_the_task_that_named_its_channel(
-    later: Callable[[float], None],
-) -> None:
+async def test_a_reader_may_outlive_the_task_that_named_its_channel(later):
     layer, texts = get_channel_layer(), asyncio.Queue[str]()
 
-    async def stream(channel: str) -> None:
+    async def stream(channel):
         while True:
             try:
                 message = await asyncio.wait_for(layer.receive(channel), 0.01)
@@ -237,28 +241,28 @@ async def test_a_reader_may_outlive_the_task_that_named_its_channel(
                 continue
             texts.put_nowait(message["text"])
 
-    async def begin() -> asyncio.Task[None]:
+    async def begin():
         return asyncio.create_task(stream(await joined(layer, "room")))
 
     reader = await asyncio.create_task(begin())
     for day in range(3):
         later(day * DAY_S)
-        await swept(layer)
+        await swept()
         await layer.group_send("room", HELLO)
         assert await asyncio.wait_for(texts.get(), WAIT_S) == "hello"
     reader.cancel()
     await asyncio.wait([reader])
     later(4 * DAY_S)
-    assert await wait_until_empty(layer, "room")
+    await wait_until_empty(layer, "room")
 
 
-async def poll_once(layer: ChannelLayer, channel: str) -> None:
+async def poll_once(layer, channel):
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(layer.receive(channel), 0.001)
 
 
 @pytest.mark.parametrize("how", ["later task", "pending receive"])
-def test_listener_that_polls_stays_until_expiry(how: str, later: Callable[[float], None]) -> None:
+def test_listener_that_polls_stays_until_expiry(how, later):
     layer, pending = server(), None
 
     with closing(asyncio.new_event_loop()) as loop:
@@ -270,27 +274,26 @@ def test_listener_that_polls_stays_until_expiry(how: str, later: Callable[[float
             pending = loop.create_task(layer.receive(channel))
             run(asyncio.wait([pending], timeout=0.001))
         later(EXPIRY_S / 2)
-        run(swept(layer))
+        run(swept())
         assert run(layer.group_channels("room")) == [channel]
         run(layer.group_send("room", HELLO))
         assert run(pending or got(layer, channel)) == HELLO
 
 
-async def lapsed(layer: ChannelLayer, later: Callable[[float], None], *groups: str) -> str:
+async def lapsed(layer, later, *groups):
     """Return a listener that has joined these groups, and then has not read for `expiry`."""
     channel = await asyncio.create_task(layer.new_channel())
     for group in groups:
         await layer.group_add(group, channel)
     later(inbox.monotonic() - monotonic() + EXPIRY_S + 1)
-    await swept(layer)
+    await swept()
     assert channel not in await layer.group_channels(groups[0])
-    assert layer._local is not None
-    await layer._local.scope.synced(timeout=WAIT_S)
+    await (await scope_of()).synced(timeout=WAIT_S)
     return channel
 
 
 @async_test
-async def test_next_receive_rejoins_the_groups_that_were_not_discarded(later, caplog) -> None:
+async def test_next_receive_rejoins_the_groups_that_were_not_discarded(later, caplog):
     here, there = server(0), server(1)
     groups = ["kept", "discarded-here", "discarded-there"]
     channel = await lapsed(here, later, *groups)
@@ -303,18 +306,19 @@ async def test_next_receive_rejoins_the_groups_that_were_not_discarded(later, ca
     assert await got(here, channel) == HELLO
 
 
+@both_layers
 @async_test
-async def test_flush_also_ends_the_groups_of_a_lapsed_listener(later, backend) -> None:
+async def test_flush_also_ends_the_groups_of_a_lapsed_listener(later, backend):
     here, there = server(0), server(1)
     channel = await lapsed(here, later, "room")
     await (there if backend == "ChannelLayer" else here).flush()
     await poll_once(here, channel)
     await here.group_send("room", HELLO)
-    assert await assert_queue_empty(here, channel)
+    await assert_queue_empty(here, channel)
 
 
 @async_test
-async def test_only_the_latest_lapsed_listeners_are_remembered(later, monkeypatch) -> None:
+async def test_only_the_latest_lapsed_listeners_are_remembered(later, monkeypatch):
     monkeypatch.setattr(inboxes, "LAPSED_MAX", 2)
     layer = server()
     channels = [await lapsed(layer, later, "room") for _ in range(3)]
@@ -325,24 +329,22 @@ async def test_only_the_latest_lapsed_listeners_are_remembered(later, monkeypatc
 
 @pytest.mark.parametrize("in_own_task", [False, True])
 @async_test
-async def test_reply_channels_do_not_leak_memory(
-    in_own_task: bool,
-    later: Callable[[float], None],
-) -> None:
+async def test_task_keeps_only_its_first_and_its_latest_reply_channel(in_own_task, later):
     layer = server()
-    channels = [await layer.new_channel() for _ in range(10)]
-    for channel in channels:
+    await layer.new_channel()
+    scope = await scope_of()
+    clients_with_one = scope.stats().clients
+    for channel in [await layer.new_channel() for _ in range(10)]:
         await layer.send(channel, HELLO)
         receive = layer.receive(channel)
         assert await (asyncio.create_task(receive) if in_own_task else receive) == HELLO
-    assert layer._local is not None
     later(EXPIRY_S + 1)
-    await swept(layer)
-    assert [*layer._local.inboxes.by_name] == [channels[0], channels[-1]]
+    await swept()
+    assert scope.stats().clients == clients_with_one + 1
 
 
 @async_test
-async def test_messages_expire_one_by_one(later: Callable[[float], None]) -> None:
+async def test_messages_expire_one_by_one(later):
     here, there = server(0, capacity=2, expiry=EXPIRY_S), server(1, capacity=2)
     channel = await joined(here, "room")
     await there.send(channel, {"sent_at": 0})
@@ -355,18 +357,18 @@ async def test_messages_expire_one_by_one(later: Callable[[float], None]) -> Non
 
 
 @async_test
-async def test_jobs_of_a_worker_that_is_busy_go_to_others() -> None:
+async def test_jobs_of_a_worker_that_is_busy_go_to_others():
     sender, busy, idle = server(0), server(1), server(2)
     asked = asyncio.create_task(busy.receive("jobs"))
     await asyncio.sleep(0)
     for number in range(5):
         await sender.send("jobs", {"number": number})
     assert await asked == {"number": 0}
-    assert sorted([(await got(idle, "jobs"))["number"] for _ in range(4)]) == [1, 2, 3, 4]
+    assert sorted(await numbers(idle, "jobs", 4)) == [1, 2, 3, 4]
 
 
-def test_layers_of_overridden_settings_leave_nothing_behind() -> None:
-    async def test() -> None:
+def test_layers_of_overridden_settings_leave_nothing_behind():
+    async def test():
         layer = get_channel_layer()
         channel = await joined(layer, "room")
         assert await layer.group_channels("room") == [channel]
@@ -383,17 +385,17 @@ def test_layers_of_overridden_settings_leave_nothing_behind() -> None:
 
 @pytest.mark.parametrize("normal", [False, True])
 @async_test
-async def test_new_layer_sees_no_member_of_a_half_closed_one(monkeypatch, normal: bool) -> None:
+async def test_new_layer_sees_no_member_of_a_half_closed_one(monkeypatch, normal):
     close, stalled, resume = Client.close, threading.Event(), threading.Event()
     close_layer = local.LocalLayer.close
 
-    async def stalled_close(client: Client) -> None:
+    async def stalled_close(client):
         if threading.current_thread() is not threading.main_thread():
             stalled.set()
             resume.wait(WAIT_S)
         await close(client)
 
-    def resume_when_main_thread_closes(dropped: local.LocalLayer) -> None:
+    def resume_when_main_thread_closes(dropped):
         if threading.current_thread() is threading.main_thread():
             resume.set()
         close_layer(dropped)
@@ -411,28 +413,28 @@ async def test_new_layer_sees_no_member_of_a_half_closed_one(monkeypatch, normal
         resume.set()
 
 
-def test_channel_names_of_a_closed_event_loop_expire(later: Callable[[float], None]) -> None:
+def test_channel_names_of_a_closed_event_loop_expire(later):
     layer = server()
     channel = asyncio.run(joined(layer, "room"))
     loop = asyncio.new_event_loop()
     asked = loop.create_task(got(layer, channel))
     loop.run_until_complete(asyncio.sleep(0))
     later(EXPIRY_S)
-    asyncio.run(swept(layer))
+    asyncio.run(swept())
     assert asyncio.run(layer.group_channels("room")) == [channel]
     loop.run_until_complete(layer.group_send("room", HELLO))
     assert loop.run_until_complete(asked) == HELLO
     loop.close()
     later(2 * EXPIRY_S + 1)
-    assert asyncio.run(wait_until_empty(layer, "room"))
+    asyncio.run(wait_until_empty(layer, "room"))
 
 
 @async_test
-async def test_a_consumer_may_wait_on_a_second_channel() -> None:
+async def test_a_consumer_may_wait_on_a_second_channel():
     socket, layer = await connected(), get_channel_layer()
     await socket.send_json_to("ask")
     reply_to = await socket.receive_json_from(timeout=WAIT_S)
-    await swept(layer)
+    await swept()
     assert len(await layer.group_channels("room")) == 1
     await layer.send(reply_to, HELLO)
     assert await said(socket, "hello")
@@ -440,53 +442,50 @@ async def test_a_consumer_may_wait_on_a_second_channel() -> None:
 
 
 @async_test
-async def test_the_only_reader_accepts_jobs_while_busy(later: Callable[[float], None]) -> None:
+async def test_the_only_reader_accepts_jobs_while_busy(later):
     worker, command = server(0), server(1)
     await worker.send("jobs", {"number": 0})
     assert await got(worker, "jobs") == {"number": 0}
     later(EXPIRY_S / 2)
-    await swept(worker)
+    await swept()
     await command.send("jobs", {"number": 1})
     await command.close()
     assert await got(worker, "jobs") == {"number": 1}
     later(2 * EXPIRY_S)
-    await swept(worker)
-    assert worker._local is not None
-    assert not worker._local.inboxes.by_name
+    await swept()
+    assert (await scope_of()).count(READERS + "jobs") == 0
 
 
 @pytest.mark.parametrize("error", [RuntimeError, ClosedError])
 @async_test
-async def test_error_in_one_inbox_does_not_end_maintenance(error, later, caplog) -> None:
-    layer = server()
+async def test_error_in_one_inbox_does_not_end_maintenance(error, later, caplog):
+    layer, check = server(), inbox.ChannelInbox.check_abandoned
     broken, _ = [await asyncio.create_task(joined(layer, group)) for group in ("broken", "room")]
 
-    def fail(_: float) -> bool:
-        raise error("planted")
+    def fail_for_one(self, idle_s):
+        if self.channel == broken:
+            raise error("planted")
+        return check(self, idle_s)
 
-    layer._inboxes[broken].check_abandoned = fail  # type: ignore[assignment]
-    later(EXPIRY_S + 1)
-    assert await wait_until_empty(layer, "room")
-    del layer._inboxes[broken].check_abandoned
-    assert await wait_until_empty(layer, "broken")
+    with patch.object(inbox.ChannelInbox, "check_abandoned", fail_for_one):
+        later(EXPIRY_S + 1)
+        await wait_until_empty(layer, "room")
+    await wait_until_empty(layer, "broken")
     (record,) = caplog.records
     assert (record.levelname, record.exc_info[0]) == ("ERROR", error)
 
 
 @async_test
-async def test_maintenance_ends_with_the_node(caplog) -> None:
-    layer = server()
-    await layer.new_channel()
-    assert layer._local is not None
-    maintenance = layer._local._thread
-    assert maintenance is not None
-    await layer._local.node.close()
-    await until(lambda: not maintenance.is_alive())
+async def test_maintenance_ends_with_the_node(caplog):
+    before = Resources()
+    await server().new_channel()
+    await (await node_of()).close()
+    await until(before.no_new_threads)
     assert caplog.messages == []
 
 
 @async_test
-async def test_channel_for_each_reply_does_not_flood_the_log(caplog) -> None:
+async def test_channel_for_each_reply_does_not_flood_the_log(caplog):
     layer = server()
     for number in range(3 * SUBJECTS_MAX):
         await layer.send(f"reply-{number}", HELLO)
@@ -496,16 +495,17 @@ async def test_channel_for_each_reply_does_not_flood_the_log(caplog) -> None:
 
 @pytest.mark.parametrize("call", ["group_add", "receive"])
 @async_test
-async def test_sweep_spares_an_inbox_that_is_about_to_join(call, monkeypatch) -> None:
-    monkeypatch.setattr(local.LocalLayer, "_start_maintenance", lambda _: None)
+async def test_sweep_spares_an_inbox_that_is_about_to_join(call, monkeypatch):
+    monkeypatch.setattr(local, "SWEEP_S", DAY_S)  # only `swept` sweeps
     layer = server()
     channel = await asyncio.create_task(layer.new_channel())
-    assert layer._local is not None
-    layer._local.inbox("jobs", Capacity(1, is_set=True))  # as after a cancelled first `receive`
+    failing = AsyncMock(side_effect=TimeoutError)
+    with patch.object(local, "join_and_wait", failing), pytest.raises(TimeoutError):
+        await layer.receive("jobs")  # leaves an inbox that has not joined
     join = local.join_and_wait
 
-    async def sweep_and_join(*arguments: Any, **options: Any) -> None:
-        await swept(layer)
+    async def sweep_and_join(*arguments, **options):
+        await swept()
         await join(*arguments, **options)
 
     monkeypatch.setattr(local, "join_and_wait", sweep_and_join)
@@ -519,25 +519,27 @@ async def test_sweep_spares_an_inbox_that_is_about_to_join(call, monkeypatch) ->
 
 
 @async_test
-async def test_sweep_does_not_cancel_a_receive_that_has_just_begun(monkeypatch) -> None:
-    monkeypatch.setattr(local.LocalLayer, "_start_maintenance", lambda _: None)
+async def test_sweep_does_not_cancel_a_receive_that_has_just_begun(monkeypatch):
+    monkeypatch.setattr(local, "SWEEP_S", DAY_S)  # only `swept` sweeps
     layer = server()
     channel = await joined(layer, "room")
     receiving = asyncio.create_task(got(layer, channel))
-    await until(lambda: layer._inboxes[channel]._reading)
-    layer._inboxes[channel].check_abandoned = lambda _: True  # type: ignore[assignment]
-    await swept(layer)  # its verdict is from the moment before
+    await asyncio.sleep(0)
+    verdicts = chain([True], repeat(False))  # the first is from the moment before the `receive`
+    monkeypatch.setattr(inbox.ChannelInbox, "check_abandoned", Mock(side_effect=verdicts))
+    await swept()
     await until(lambda: layer.group_channels("room"))
     await layer.group_send("room", HELLO)
     assert await receiving == HELLO
 
 
 @async_test
-async def test_normal_channel_that_left_all_groups_is_forgotten() -> None:
+async def test_normal_channel_that_left_all_groups_is_forgotten():
     layer = server()
-    for channel in ("stays", "leaves"):
-        await layer.group_add("room", channel)
+    await layer.group_add("room", "stays")
+    scope = await scope_of()
+    clients = scope.stats().clients
+    await layer.group_add("room", "leaves")
     await layer.group_discard("room", "leaves")
-    await swept(layer)
-    assert layer._local is not None
-    assert [*layer._local.listings.by_name] == await layer.group_channels("room") == ["stays"]
+    await swept()
+    assert (scope.stats().clients, await layer.group_channels("room")) == (clients, ["stays"])

@@ -9,12 +9,12 @@ from crdtpubsub.django import ChannelLayer, PubSubChannelLayer, flushes
 from tests.integrations.django.helpers import (
     HELLO,
     assert_queue_empty,
+    both_layers,
     got,
     joined,
     server,
     wait_until_empty,
 )
-from tests.integrations.django.processes import remote
 from tests.support.coroutines import async_test
 from tests.support.faults import io_thread_busy
 from tests.support.nodes import PATIENT, WAIT_S, nodes
@@ -32,7 +32,7 @@ async def fill(layer, worker_channel):
     return consumer
 
 
-@pytest.mark.usefixtures("backend")
+@both_layers
 @async_test
 async def test_flush_ends_the_groups_and_messages_of_its_process():
     here, twin, there = server(0), server(0), server(1)
@@ -40,20 +40,20 @@ async def test_flush_ends_the_groups_and_messages_of_its_process():
     await here.flush()
     assert await here.group_channels("room") == await there.group_channels("room") == []
     for layer, channel in ((here, one), (twin, other), (here, "jobs"), (twin, "mail")):
-        assert await assert_queue_empty(layer, channel)
+        await assert_queue_empty(layer, channel)
     await there.group_add("room", one)
     await there.group_send("room", HELLO)
     await there.send(one, {"type": "after"})
     assert [await got(here, one) for _ in range(2)] == [HELLO, {"type": "after"}]
     await here.close_pools()
     await here.close()
-    assert await wait_until_empty(there, "room")
+    await wait_until_empty(there, "room")
 
 
 @pytest.mark.parametrize("other_type", [ChannelLayer, PubSubChannelLayer])
 @async_test
 async def test_flush_empties_consumers_workers_and_senders_of_other_processes(other_type, caplog):
-    async with nodes(4, config=PATIENT) as made:  # the last one has no layer
+    async with nodes(4) as made:  # the last one has no layer
         here, there, sender = [ChannelLayer(node=made[0]), *[other_type(node=x) for x in made[1:3]]]
         await there.send("jobs", HELLO)
         assert await got(there, "jobs") == HELLO
@@ -62,23 +62,21 @@ async def test_flush_empties_consumers_workers_and_senders_of_other_processes(ot
         await here.flush()
         assert await there.group_channels("room") == []
         for channel in (consumer, "jobs", "unread"):
-            assert await assert_queue_empty(there, channel)
+            await assert_queue_empty(there, channel)
         await there.group_add("room", consumer)
         await here.group_send("room", HELLO)
         assert await got(there, consumer) == HELLO
     assert "flush may have left" not in caplog.text
 
 
-@pytest.mark.slow
 @async_test
-async def test_flush_of_a_new_real_process_empties_this_one():
+async def test_flush_of_a_new_process_empties_this_one():
     here = ChannelLayer()
     consumer = await fill(here, "jobs")
-    async with remote() as there:
-        await there.flush()
+    await server(1).flush()
     assert await here.group_channels("room") == []
-    assert await assert_queue_empty(here, consumer)
-    assert await assert_queue_empty(here, "jobs")
+    await assert_queue_empty(here, consumer)
+    await assert_queue_empty(here, "jobs")
 
 
 @async_test

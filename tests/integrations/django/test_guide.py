@@ -6,7 +6,6 @@ import re
 import subprocess
 import sys
 from configparser import ConfigParser
-from pathlib import Path
 from runpy import run_path
 from types import SimpleNamespace
 from typing import Final
@@ -28,13 +27,13 @@ pytestmark = pytest.mark.net
 PAGE: Final = "docs/guide/django.md"
 
 
-def without_settings(**variables: str) -> dict[str, str]:
+def without_settings(**variables):
     environ = {key: text for key, text in os.environ.items() if key != "DJANGO_SETTINGS_MODULE"}
     return {**environ, **variables}
 
 
 @pytest.mark.slow
-def test_the_test_of_the_page_passes(tmp_path: Path) -> None:
+def test_the_test_of_the_page_passes(tmp_path):
     name = "test_chat.py"
     (tmp_path / name).write_text(programs("docs/guide/testing.md")[name], "utf-8")
     command = [sys.executable, "-m", "pytest", "-q", "-W", "error", "-p", "no:cacheprovider", name]
@@ -43,14 +42,14 @@ def test_the_test_of_the_page_passes(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @async_test
-async def test_settings_consumer_and_service_work_together(tmp_path: Path) -> None:
+async def test_settings_consumer_and_service_work_together(tmp_path):
     for name, text in programs(PAGE).items():
         (tmp_path / name).write_text(text, "utf-8")
     project = run_path(str(tmp_path / "settings.py"))
     assert set(project["INSTALLED_APPS"]) <= set(settings.INSTALLED_APPS)  # see test_isolation.py
     chat = run_path(str(tmp_path / "consumers.py"))["Chat"].as_asgi()
 
-    async def notify(*arguments: str, **variables: str) -> str:
+    async def notify(*arguments, **variables):
         process = await asyncio.create_subprocess_exec(
             *(sys.executable, *STRICT, *arguments),
             cwd=tmp_path,
@@ -83,7 +82,7 @@ async def test_settings_consumer_and_service_work_together(tmp_path: Path) -> No
         assert not people.members("lobby")
 
 
-def test_systemd_recipe_keeps_the_directory_that_it_names() -> None:
+def test_systemd_recipe_keeps_the_directory_that_it_names():
     page = (ROOT / "docs/deployment/systemd.md").read_text("utf-8")
     (text,) = re.findall(r"```ini\n(RuntimeDirectory.*?)```", page, re.DOTALL)
     unit = ConfigParser()
@@ -94,7 +93,7 @@ def test_systemd_recipe_keeps_the_directory_that_it_names() -> None:
 
 
 @async_test
-async def test_logout_recipe_closes_the_sockets_of_one_user(tmp_path: Path) -> None:
+async def test_logout_recipe_closes_the_sockets_of_one_user(tmp_path):
     name = "consumers.py"
     (tmp_path / name).write_text(programs("docs/guide/browsers/logout.md")[name], "utf-8")
     recipe = run_path(str(tmp_path / name))

@@ -13,14 +13,23 @@ from crdtpubsub import Node
 from crdtpubsub._transport.discovery.local import RUNTIME_DIR
 from crdtpubsub.django import local
 from crdtpubsub.testing import private_cluster
-from tests.integrations.django.helpers import HELLO, got, joined, new_layer, server
+from tests.integrations.django.helpers import (
+    HELLO,
+    both_layers,
+    got,
+    joined,
+    new_layer,
+    scope_of,
+    server,
+    swept,
+)
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, until
 
-pytestmark = [pytest.mark.net, pytest.mark.usefixtures("backend")]
+pytestmark = pytest.mark.net
 
 
-def warnings_in(caplog: pytest.LogCaptureFixture) -> list[str]:
+def warnings_in(caplog):
     records = [record for record in caplog.records if "reach" in record.getMessage()]
     assert {(x.name, x.levelname) for x in records} <= {("crdtpubsub.django", "WARNING")}
     return [record.getMessage() for record in records]
@@ -37,9 +46,7 @@ def warnings_in(caplog: pytest.LogCaptureFixture) -> list[str]:
     ids=["key", "prefix", "cluster", "address"],
 )
 @async_test
-async def test_sender_that_is_apart_warns_once(
-    config: dict[str, Any], cause: str, direct: bool, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_sender_that_is_apart_warns_once(config, cause, direct, caplog):
     async with Node(name="web") as node:
         web, task = new_layer(node=node), new_layer(**config)
         channel = await joined(web, "room")
@@ -49,8 +56,9 @@ async def test_sender_that_is_apart_warns_once(
         assert cause in warning
 
 
+@both_layers
 @async_test
-async def test_senders_that_reach_only_each_other_warn(caplog: pytest.LogCaptureFixture) -> None:
+async def test_senders_that_reach_only_each_other_warn(caplog):
     """The workers of a task queue, under another user than the server."""
     web = server()
     await joined(web, "room")
@@ -66,7 +74,7 @@ async def test_senders_that_reach_only_each_other_warn(caplog: pytest.LogCapture
 
 
 @async_test
-async def test_empty_group_is_no_reason_to_warn_until_the_server_is_gone(caplog) -> None:
+async def test_empty_group_is_no_reason_to_warn_until_the_server_is_gone(caplog):
     task = server(1)
     for losses in (1, 2):
         async with Node() as node:
@@ -79,14 +87,14 @@ async def test_empty_group_is_no_reason_to_warn_until_the_server_is_gone(caplog)
             for layer in (task, web):
                 await layer.group_send("room", HELLO)
             assert len(warnings_in(caplog)) == losses - 1
-        assert task._local is not None
-        await until(lambda: not task._local.scope.channels())  # type: ignore[union-attr]
+        scope = await scope_of(1)
+        await until(lambda scope=scope: not scope.channels())
         await task.group_send("room", HELLO)
         assert len(warnings_in(caplog)) == losses
 
 
 @async_test
-async def test_servers_with_random_keys_warn(caplog, monkeypatch) -> None:
+async def test_servers_with_random_keys_warn(caplog, monkeypatch):
     """Each worker reaches its own consumers, so no message reaches nobody."""
     monkeypatch.setattr(local, "SWEEP_S", 0.002)
     workers = [server(number, secret_key=f"key {number}") for number in range(2)]
@@ -95,16 +103,15 @@ async def test_servers_with_random_keys_warn(caplog, monkeypatch) -> None:
     for worker, channel in zip(workers, channels, strict=True):
         await worker.group_send("room", HELLO)
         assert await got(worker, channel) == HELLO
-        assert worker._local is not None
-        worker._local._isolation.check_server()
+    await swept()
     assert ["SECRET_KEY differs" in text for text in warnings_in(caplog)] == [True, True]
 
 
 @async_test
-async def test_command_lists_whom_it_reaches_and_why_not_the_others() -> None:
+async def test_command_lists_whom_it_reaches_and_why_not_the_others():
     django.setup()
 
-    async def check(*arguments: str) -> list[str]:
+    async def check(*arguments):
         await asyncio.to_thread(call_command, "check_channel_layer", *arguments, stdout=output)
         return output.getvalue().splitlines()
 
@@ -132,7 +139,7 @@ async def test_command_lists_whom_it_reaches_and_why_not_the_others() -> None:
 
 
 @async_test
-async def test_command_escapes_the_names_of_processes() -> None:
+async def test_command_escapes_the_names_of_processes():
     django.setup()
     output = StringIO()
     await new_layer(node=await Node.shared(name="web\u202e")).new_channel()

@@ -9,14 +9,17 @@ from channels.generic.websocket import AsyncJsonWebsocketConsumer
 from channels.layers import get_channel_layer
 from channels.testing import WebsocketCommunicator
 
-from crdtpubsub.django import ChannelLayer, inbox, local, peers
+from crdtpubsub.django import ChannelLayer, inbox, peers
 from tests.integrations.django.helpers import (
     DAY_S,
     HELLO,
     assert_queue_empty,
+    both_layers,
     got,
     joined,
     new_layer,
+    node_of,
+    numbers,
     server,
     swept,
 )
@@ -24,24 +27,20 @@ from tests.support.coroutines import async_test
 from tests.support.faults import io_thread_busy
 from tests.support.nodes import PATIENT, WAIT_S, nodes, until
 
-pytestmark = [pytest.mark.net, pytest.mark.usefixtures("backend")]
+pytestmark = pytest.mark.net
 
 CHUNKS = 250
 
 
 @pytest.fixture(autouse=True)
-def _patient_senders_and_no_sweeps(monkeypatch):
+def _patient_senders(monkeypatch):
+    """A refusal that arrives after the sender has stopped waiting is logged, and not raised."""
     monkeypatch.setattr(peers, "SEND_S", WAIT_S)
-    monkeypatch.setattr(local.LocalLayer, "_start_maintenance", lambda _: None)
 
 
 async def stream(layer, count=CHUNKS):
     for number in range(count):
         await layer.group_send("room", {"type": "chunk", "number": number})
-
-
-async def numbers(layer, channel, count=CHUNKS):
-    return [(await got(layer, channel))["number"] for _ in range(count)]
 
 
 async def self_named(layer):
@@ -59,6 +58,7 @@ def test_layer_has_the_attributes_of_the_specification():
     assert (layer.extensions, layer.group_expiry) == (["groups", "flush"], 86400)
 
 
+@both_layers
 @pytest.mark.parametrize("is_remote", [False, True])
 @async_test
 async def test_consumer_gets_every_chunk_however_long_its_receive_runs(is_remote, later, caplog):
@@ -70,9 +70,9 @@ async def test_consumer_gets_every_chunk_however_long_its_receive_runs(is_remote
 
         async def receive_json(self, _):
             await stream(sender)
-            await sender._local.node.flush(timeout=WAIT_S)
+            await (await node_of(int(is_remote))).flush(timeout=WAIT_S)
             later(DAY_S)
-            await swept(layer)
+            await swept()
 
         async def chunk(self, event):
             await self.send_json(event["number"])
@@ -92,18 +92,20 @@ async def test_busy_listener_gets_every_chunk(is_self_named, later):
     channel = await (self_named(layer) if is_self_named else joined(layer, "room"))
     await stream(server(1))
     later(DAY_S / 2)
-    await swept(layer)
-    assert await numbers(layer, channel) == [*range(CHUNKS)]
+    await swept()
+    assert await numbers(layer, channel, CHUNKS) == [*range(CHUNKS)]
 
 
 @async_test
 async def test_chunks_for_a_self_named_channel_expire_after_its_reader_has_ended(later):
     layer = server()
-    channel = await asyncio.create_task(self_named(layer))
+    await asyncio.create_task(self_named(layer))
     await stream(layer, 3)
+    node = await node_of()
+    await until(lambda: node.stats().counters["mailbox_bytes"])
     later(61)
-    await swept(layer)
-    assert layer._inboxes[channel].client.pending == 0
+    await swept()
+    assert node.stats().counters["mailbox_bytes"] == 0
 
 
 @async_test
@@ -113,11 +115,10 @@ async def test_chunks_for_a_full_worker_wait_in_their_sender():
     await sender.send("jobs", HELLO)
     assert await got(worker, "jobs") == HELLO
     await stream(sender)
-    assert await numbers(worker, "jobs") == [*range(CHUNKS)]
+    assert await numbers(worker, "jobs", CHUNKS) == [*range(CHUNKS)]
 
 
-@pytest.mark.parametrize("is_remote", [False, True])
-@pytest.mark.parametrize("is_self_named", [False, True])
+@pytest.mark.parametrize(("is_remote", "is_self_named"), [(False, True), (True, False)])
 @async_test
 async def test_send_is_refused_at_100_while_a_group_still_delivers(is_remote, is_self_named):
     layer = server(0)
@@ -129,7 +130,7 @@ async def test_send_is_refused_at_100_while_a_group_still_delivers(is_remote, is
         await sender.send(channel, HELLO)
     await sender.group_send("room", {"number": 100})
     assert await numbers(layer, channel, 101) == [*range(101)]
-    assert await assert_queue_empty(layer, channel)
+    await assert_queue_empty(layer, channel)
 
 
 @async_test
@@ -137,11 +138,12 @@ async def test_send_to_a_silent_process_is_not_refused_later(monkeypatch):
     layer, sender = server(0), server(1)
     channel = await joined(layer, "room")
     await sender.group_channels("room")
-    monkeypatch.setattr(sender._local.peers, "silent", lambda: {layer._local.node.id})
+    silent = await node_of(0)
+    monkeypatch.setattr(peers, "silent_peers", lambda _: {silent.id})
     for number in range(CHUNKS):
         await sender.send(channel, {"number": number})
-    await sender._local.node.flush(timeout=WAIT_S)
-    assert await numbers(layer, channel) == [*range(CHUNKS)]
+    await (await node_of(1)).flush(timeout=WAIT_S)
+    assert await numbers(layer, channel, CHUNKS) == [*range(CHUNKS)]
 
 
 @pytest.mark.usefixtures("_only_io_threads_receive")
@@ -156,7 +158,7 @@ async def test_send_that_is_refused_after_it_has_returned_is_logged(monkeypatch,
             await sender.send(channel, HELLO)
         await until(lambda: "a full queue refused 1 message(s)" in caplog.text)
         assert await got(layer, channel) == HELLO
-        assert await assert_queue_empty(layer, channel)
+        await assert_queue_empty(layer, channel)
 
 
 @pytest.mark.parametrize("config", [{"capacity": 100}, {"channel_capacity": {"specific.*": 100}}])
@@ -166,7 +168,7 @@ async def test_capacity_that_is_set_limits_a_group_even_at_its_default_value(con
     channel = await joined(layer, "room")
     await stream(layer)
     assert await numbers(layer, channel, 100) == [*range(100)]
-    assert await assert_queue_empty(layer, channel)
+    await assert_queue_empty(layer, channel)
 
 
 @async_test
@@ -177,8 +179,8 @@ async def test_consumer_that_does_not_read_never_slows_its_group(caplog):
         for _ in range(9):
             await layer.group_send("room", {"data": bytes(8_000_000)})
     await layer.send(channel, HELLO)  # delivers the batch that may still be pending
-    layer._local.inboxes.report_losses()
-    assert layer._local.node.stats().counters.get("waited_for_reader", 0) == 0
+    await swept()
+    assert (await node_of()).stats().counters.get("waited_for_reader", 0) == 0
     assert "capacity of 64 MiB" in caplog.text
 
 
@@ -213,18 +215,21 @@ async def test_channel_is_freed_soon_after_the_task_that_created_and_read_it(
     layer = server(expiry=DAY_S)
 
     async def view():
-        await read(layer, await joined(layer, "room"))
+        channel = await joined(layer, "room")
+        has_joined.set()
+        await read(layer, channel)
 
+    has_joined = asyncio.Event()
     task = asyncio.create_task(view())
-    await until(lambda: any(x._reading for x in layer._inboxes.values()))
+    await has_joined.wait()
+    await asyncio.sleep(0)  # `read_with_wait` reads in a task of its own
     if is_cancelled:
         task.cancel()
     else:
         await layer.group_send("room", HELLO)
     await asyncio.wait([task])
     later(inbox.GONE_S)
-    await swept(layer)
-    assert layer._inboxes == {}
+    await swept()
     assert await layer.group_channels("room") == []
 
 
@@ -237,17 +242,18 @@ async def test_channel_stays_if_its_creator_passes_it_on_after_a_read(later):
         await stream(layer, 3)
         await layer.receive(channel)
         later(DAY_S)
-        await swept(layer)
+        await swept()
         return channel
 
     channel = await asyncio.create_task(greet())
-    await swept(layer)
+    await swept()
     assert await asyncio.create_task(numbers(layer, channel, 1)) == [1]
     later(DAY_S + 30)
-    await swept(layer)
+    await swept()
     assert await numbers(layer, channel, 1) == [2]
 
 
+@both_layers
 @pytest.mark.parametrize("method", ["group_discard", "group_send"])
 @async_test
 async def test_loop_of_calls_that_never_wait_lets_other_tasks_run(method):
@@ -262,11 +268,11 @@ async def test_loop_of_calls_that_never_wait_lets_other_tasks_run(method):
             assert monotonic() < deadline
 
 
+@both_layers
 @async_test
 async def test_consumer_in_the_loop_of_the_sender_keeps_up_with_a_capacity_of_two():
     layer = new_layer(capacity=2)
-    channel = await layer.new_channel()
-    await layer.group_add("room", channel)
+    channel = await joined(layer, "room")
 
     async def read():
         return [(await layer.receive(channel))["number"] for _ in range(CHUNKS)]

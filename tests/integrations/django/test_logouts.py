@@ -1,7 +1,7 @@
 """Django's `logout` disconnects the pages of that session."""
 
 import asyncio
-from typing import Any
+from contextlib import asynccontextmanager
 
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
@@ -12,39 +12,26 @@ from django.http import HttpRequest
 from django.test import override_settings
 
 from crdtpubsub import ClosedError, Node
-from crdtpubsub.asgi import Channels, Join, Presence, PushError, TestClient
+from crdtpubsub.asgi import Channels, PushError, TestClient
 from tests.integrations.django.logins import assert_served, authorize, in_view, log_in
 from tests.support.coroutines import async_test
 from tests.support.ports import free_port
 
 
-def page_of(request: Any, sockets: Channels) -> TestClient:
+def page_of(request, sockets):
     return TestClient(sockets, headers={"cookie": f"sessionid={request.session.session_key}"})
 
 
-async def assert_disconnected(page: TestClient, sockets: Channels) -> None:
+@asynccontextmanager
+async def in_room(request, sockets):
+    async with page_of(request, sockets) as page:
+        await page.join("room")
+        yield page
+
+
+async def assert_disconnected(page, sockets):
     with pytest.raises(ClosedError, match="code 3000"):
         await assert_served(page, sockets)
-
-
-@pytest.mark.parametrize("scope", [None, "plain", "sharded"])
-@async_test
-async def test_logout_disconnects_only_that_session_on_another_worker(ann, scope, caplog) -> None:
-    laptop = await in_view(log_in, ann)
-    phone = await in_view(log_in, ann)
-    async with Node.from_env() as worker:
-        node = worker if scope is None else worker.scope(scope, sharded=scope == "sharded")
-        sockets = Channels(authorize, node=node, prefix="shop:")
-        late_tab = page_of(laptop, sockets)
-        async with page_of(laptop, sockets) as tab, page_of(phone, sockets) as other, late_tab:
-            await tab.join("room")
-            await other.join("room")
-            await in_view(auth.logout, laptop)
-            await assert_disconnected(tab, sockets)
-            assert await other.receive("room") == {"text": "for members"}
-            with pytest.raises(PushError, match="unauthorized"):
-                await late_tab.join("room")
-    assert "may stay connected" not in caplog.text
 
 
 @pytest.mark.parametrize(
@@ -57,7 +44,7 @@ async def test_logout_disconnects_only_that_session_on_another_worker(ann, scope
     ],
 )
 @async_test
-async def test_node_that_a_logout_would_miss_admits_no_login(ann, setting, value, caplog) -> None:
+async def test_node_that_a_logout_would_miss_admits_no_login(ann, setting, value, caplog):
     if setting == "broker":
         pytest.importorskip("redis", reason="redis is not installed: pip install -e '.[dev]'")
     request = await in_view(log_in, ann)
@@ -73,53 +60,68 @@ async def test_node_that_a_logout_would_miss_admits_no_login(ann, setting, value
     assert f"differs from that in: {setting};" in caplog.text
 
 
-def log_out_in_consumer(request: Any, user: Any) -> None:
+def log_out(request, user):
+    auth.logout(request)
+
+
+def log_out_in_consumer(request, user):
     async_to_sync(channels_auth.logout)({"session": request.session, "user": user})
 
 
-def log_in_as_another(request: Any, user: Any) -> None:
+def log_in_as_another(request, user):
     auth.login(request, type(user).objects.create_user("bob"))
 
 
-@pytest.mark.parametrize("engine", ["db", "cached_db", "cache"])
-@pytest.mark.parametrize("end_login", [log_out_in_consumer, log_in_as_another])
+@pytest.mark.parametrize(
+    ("end_login", "engine", "scope"),
+    [
+        (log_out, "db", None),
+        (log_out, "db", "plain"),
+        (log_out, "db", "sharded"),
+        (log_out_in_consumer, "db", None),
+        (log_out_in_consumer, "cache", None),
+        (log_in_as_another, "db", None),
+        (log_in_as_another, "cached_db", None),
+    ],
+)
 @async_test
-async def test_other_ends_of_a_login_disconnect_only_that_session(ann, end_login, engine) -> None:
+async def test_end_of_a_login_disconnects_only_that_session(ann, end_login, engine, scope, caplog):
     with override_settings(SESSION_ENGINE=f"django.contrib.sessions.backends.{engine}"):
         laptop = await in_view(log_in, ann)
         phone = await in_view(log_in, ann)
-        sockets = Channels(authorize)
-        late_tab = page_of(laptop, sockets)
-        async with page_of(laptop, sockets) as tab, page_of(phone, sockets) as other, late_tab:
-            await tab.join("room")
-            await other.join("room")
-            await in_view(end_login, laptop, ann)
-            await assert_disconnected(tab, sockets)
-            assert await other.receive("room") == {"text": "for members"}
-            with pytest.raises(PushError, match="unauthorized"):
-                await late_tab.join("room")
+        async with Node.from_env() as worker:
+            node = worker if scope is None else worker.scope(scope, sharded=scope == "sharded")
+            sockets = Channels(authorize, node=node, prefix="shop:")
+            late_tab = page_of(laptop, sockets)
+            async with in_room(laptop, sockets) as tab, in_room(phone, sockets) as other, late_tab:
+                await in_view(end_login, laptop, ann)
+                await assert_disconnected(tab, sockets)
+                assert await other.receive("room") == {"text": "for members"}
+                with pytest.raises(PushError, match="unauthorized"):
+                    await late_tab.join("room")
+    assert "may stay connected" not in caplog.text
 
 
-def deactivate(user: Any) -> None:
+def deactivate(user):
     user.is_active = False
     user.save(update_fields=["is_active"])
 
 
-def change_password(user: Any) -> None:
+def change_password(user):
     user.set_password("new")
     user.save()
 
 
-def lock_password(user: Any) -> None:
+def lock_password(user):
     user.set_unusable_password()
     user.save()
 
 
-def delete(user: Any) -> None:
+def delete(user):
     user.delete()
 
 
-def delete_by_query(user: Any) -> None:
+def delete_by_query(user):
     type(user).objects.filter(pk=user.pk).delete()
 
 
@@ -127,18 +129,18 @@ def delete_by_query(user: Any) -> None:
     "end_logins", [deactivate, change_password, lock_password, delete, delete_by_query]
 )
 @async_test
-async def test_end_of_all_logins_disconnects_only_that_user_at_the_commit(ann, end_logins) -> None:
+async def test_end_of_all_logins_disconnects_only_that_user_at_the_commit(ann, end_logins):
     bob = await in_view(type(ann).objects.create_user, "bob")
     sockets = Channels(authorize)
     laptop, phone, other = [page_of(await in_view(log_in, x), sockets) for x in (ann, ann, bob)]
     loop = asyncio.get_running_loop()
 
-    async def assert_all_served() -> None:
+    async def assert_all_served():
         await assert_served(laptop, sockets)
         for page in (phone, other):
             assert await page.receive("room") == {"text": "for members"}
 
-    def end_in_transaction() -> None:
+    def end_in_transaction():
         with transaction.atomic():
             end_logins(ann)
             asyncio.run_coroutine_threadsafe(assert_all_served(), loop).result()
@@ -153,7 +155,7 @@ async def test_end_of_all_logins_disconnects_only_that_user_at_the_commit(ann, e
 
 
 @async_test
-async def test_bulk_deletion_disconnects_each_user(ann) -> None:
+async def test_bulk_deletion_disconnects_each_user(ann):
     bob = await in_view(type(ann).objects.create_user, "bob")
     sockets = Channels(authorize)
     first, second = [page_of(await in_view(log_in, x), sockets) for x in (ann, bob)]
@@ -165,7 +167,7 @@ async def test_bulk_deletion_disconnects_each_user(ann) -> None:
             await assert_disconnected(page, sockets)
 
 
-def test_bulk_deletion_waits_once_for_an_unreachable_cluster(ann, caplog) -> None:
+def test_bulk_deletion_waits_once_for_an_unreachable_cluster(ann, caplog):
     users = type(ann).objects
     users.create_user("bob")
     with pytest.MonkeyPatch.context() as patch:  # the fixture would outlast `private_cluster`
@@ -176,33 +178,22 @@ def test_bulk_deletion_waits_once_for_an_unreachable_cluster(ann, caplog) -> Non
 
 
 @async_test
-async def test_other_change_of_the_user_keeps_the_page(ann) -> None:
+async def test_second_login_and_other_changes_of_the_user_keep_the_page(ann):
     request = await in_view(log_in, ann)
     sockets = Channels(authorize)
-    async with page_of(request, sockets) as page:
-        await page.join("room")
+    async with in_room(request, sockets) as page:
         ann.first_name = "Ann"
         await in_view(ann.save)
-        await assert_served(page, sockets)
-
-
-@async_test
-async def test_second_login_as_the_same_user_keeps_the_page(ann) -> None:
-    request = await in_view(log_in, ann)
-    sockets = Channels(authorize)
-    async with page_of(request, sockets) as page:
-        await page.join("room")
         await in_view(auth.login, request, ann)
         await assert_served(page, sockets)
 
 
 @pytest.mark.skipif(not hasattr(auth, "alogout"), reason="alogout needs Django 5")
 @async_test
-async def test_alogout_disconnects(ann) -> None:
+async def test_alogout_disconnects(ann):
     request = await in_view(log_in, ann)
     sockets = Channels(authorize)
-    async with page_of(request, sockets) as page:
-        await page.join("room")
+    async with in_room(request, sockets) as page:
         await auth.alogout(request)
         await assert_disconnected(page, sockets)
     await sync_to_async(connections.close_all)()
@@ -210,14 +201,13 @@ async def test_alogout_disconnects(ann) -> None:
 
 @pytest.mark.parametrize("history", ["new key", "older than the app"])
 @async_test
-async def test_logout_finds_the_page_whatever_the_history_of_the_session(ann, history) -> None:
+async def test_logout_finds_the_page_whatever_the_history_of_the_session(ann, history):
     request = await in_view(log_in, ann)
     if history == "older than the app":
         await in_view(request.session.pop, "_crdtpubsub_login")
         await in_view(request.session.save)
     sockets = Channels(authorize)
-    async with page_of(request, sockets) as page:
-        await page.join("room")
+    async with in_room(request, sockets) as page:
         if history == "new key":  # as after a change of the password
             await in_view(request.session.cycle_key)
         await in_view(auth.logout, request)
@@ -225,32 +215,31 @@ async def test_logout_finds_the_page_whatever_the_history_of_the_session(ann, hi
 
 
 @async_test
-async def test_page_is_disconnected_only_once_it_cannot_rejoin(ann) -> None:
+async def test_page_is_disconnected_only_once_it_cannot_rejoin(ann):
     request = await in_view(log_in, ann)
     sockets = Channels(authorize)
     loop = asyncio.get_running_loop()
 
-    def log_out_in_transaction() -> None:
+    def log_out_in_transaction():
         with transaction.atomic():
             auth.logout(request)
             asyncio.run_coroutine_threadsafe(assert_served(page, sockets), loop).result()
 
-    async with page_of(request, sockets) as page:
-        await page.join("room")
+    async with in_room(request, sockets) as page:
         await in_view(log_out_in_transaction)
         await assert_disconnected(page, sockets)
 
 
 @async_test
-async def test_logout_during_a_join_rejects_it(ann) -> None:
+async def test_logout_during_a_join_rejects_it(ann):
     request = await in_view(log_in, ann)
 
-    async def authorize_and_log_out(join: Join) -> Presence | None:
+    async def authorize_and_log_out(join):
         presence = await authorize(join)
-        await asyncio.get_running_loop().run_in_executor(None, log_out)  # outside this context
+        await asyncio.get_running_loop().run_in_executor(None, view)  # outside this context
         return presence
 
-    def log_out() -> None:
+    def view():
         auth.logout(request)
         connections.close_all()
 
@@ -263,9 +252,7 @@ async def test_logout_during_a_join_rejects_it(ann) -> None:
     ("variable", "value"),
     [("BROKER", "redis://127.0.0.1:{}"), ("SEEDS", "tcp://127.0.0.1:{}"), ("BIND", "nonsense")],
 )
-def test_unreachable_cluster_is_logged_and_the_logout_succeeds(
-    ann, variable, value, caplog
-) -> None:
+def test_unreachable_cluster_is_logged_and_the_logout_succeeds(ann, variable, value, caplog):
     request = log_in(ann)
     key = request.session.session_key
     with pytest.MonkeyPatch.context() as patch:  # the fixture would outlast `private_cluster`
@@ -278,6 +265,6 @@ def test_unreachable_cluster_is_logged_and_the_logout_succeeds(
 
 
 @pytest.mark.parametrize("request_of_signal", [None, HttpRequest()])
-def test_login_signal_without_a_session_is_ignored(ann, request_of_signal) -> None:
+def test_login_signal_without_a_session_is_ignored(ann, request_of_signal):
     results = auth.user_logged_in.send_robust(type(ann), request=request_of_signal, user=ann)
     assert {result for _, result in results} == {None}

@@ -11,18 +11,19 @@ from django.test import override_settings
 from django.views.debug import ExceptionReporter
 
 from crdtpubsub.django import ChannelLayer
+from tests.integrations.django.helpers import both_layers
 
 PASSWORD = "".join(reversed("2retnuh"))  # the debug page shows this source code
 
 
-def layer_with(broker: str, backend: str = "ChannelLayer") -> override_settings:
+def layer_with(broker, backend="ChannelLayer"):
     django.setup()
     config = {"broker": broker.format(PASSWORD)}
     layer = {"BACKEND": f"crdtpubsub.django.{backend}", "CONFIG": config}
     return override_settings(CHANNEL_LAYERS={"default": layer}, DEBUG=True)
 
 
-def reports_of_first_use() -> str:
+def reports_of_first_use():
     try:
         get_channel_layer()
     except InvalidChannelLayerError:
@@ -31,6 +32,7 @@ def reports_of_first_use() -> str:
     raise AssertionError("the layer has accepted the URL")
 
 
+@both_layers
 @pytest.mark.parametrize(
     "broker",
     [
@@ -44,7 +46,7 @@ def reports_of_first_use() -> str:
         "redis://:{}@localhost:no-port",
     ],
 )
-def test_password_is_rejected_and_the_report_of_that_hides_it(broker: str, backend: str) -> None:
+def test_password_is_rejected_and_the_report_of_that_hides_it(broker, backend):
     with layer_with(broker, backend):
         assert PASSWORD not in reports_of_first_use()
         advice = "with a port from 1" if "no-port" in broker else "CRDTPUBSUB_BROKER"
@@ -52,7 +54,7 @@ def test_password_is_rejected_and_the_report_of_that_hides_it(broker: str, backe
             get_channel_layer()
 
 
-def test_installed_app_hides_a_password_before_the_first_use() -> None:
+def test_installed_app_hides_a_password_before_the_first_use():
     with layer_with("redis://:{}@localhost"):
         apps.get_app_config("crdtpubsub").ready()
         reporter = ExceptionReporter(None, ValueError, ValueError("an unrelated bug"), None)
@@ -64,11 +66,11 @@ def test_installed_app_hides_a_password_before_the_first_use() -> None:
 @pytest.mark.parametrize(
     "broker", ["redis://localhost", "redis://ann@localhost", "nats://ann@localhost?password_file=p"]
 )
-def test_url_without_a_password_is_accepted(broker: str) -> None:
+def test_url_without_a_password_is_accepted(broker):
     with layer_with(broker):
         assert isinstance(get_channel_layer(), ChannelLayer)
 
 
-def test_script_may_pass_a_password() -> None:
+def test_script_may_pass_a_password():
     django.setup()
     assert ChannelLayer(broker=f"redis://:{PASSWORD}@localhost").prefix == "asgi"

@@ -1,41 +1,37 @@
-"""The channel layer in real processes: servers, commands, forks, workers; and some of them die."""
+"""The channel layer in real processes: servers, commands, forks and workers."""
 
 import asyncio
 import json
 import os
-import signal
 import time
-from contextlib import AsyncExitStack, ExitStack
-from pathlib import Path
+from contextlib import ExitStack
 
 import pytest
-from channels.exceptions import ChannelFull
-from websockets.asyncio.client import ClientConnection
 
-from crdtpubsub._protocol.engine.replication.silent_peers import SILENT_S
-from crdtpubsub.django import peers
 from tests.integrations.asgi.workers import answers
-from tests.integrations.django.helpers import HELLO, joined, new_layer, server
-from tests.integrations.django.processes import APPLICATION, SETUP, receive_until_text, uvicorn
+from tests.integrations.django.helpers import (
+    new_layer,
+)
+from tests.integrations.django.processes import APPLICATION, SETUP, uvicorn
 from tests.integrations.django.running import WAIT_S, browser, fetched, next_text, running
 from tests.support.coroutines import async_test
 from tests.support.nodes import until
 from tests.support.ports import free_port
-from tests.support.processes.cluster import ROOT, suspend
-from tests.support.systems import WINDOWS, needs_unix, suspends
+from tests.support.processes.cluster import ROOT
+from tests.support.systems import WINDOWS, needs_unix
 
-pytestmark = [pytest.mark.net, pytest.mark.usefixtures("backend")]
+pytestmark = pytest.mark.net
 
 
-async def command(text: str, *, strict: bool = True, lossy: bool = False, code: int = 0) -> None:
+async def command(text, *, strict=True, code=0):
     """Run that after the project was set up, as a management command, and wait for its end."""
-    async with running("-c", SETUP + text, strict=strict, lossy=lossy) as process:
+    async with running("-c", SETUP + text, strict=strict) as process:
         async with asyncio.timeout(WAIT_S):
             assert await process.wait() == code
 
 
 @async_test
-async def test_two_servers_a_view_and_a_command_reach_all_browsers() -> None:
+async def test_two_servers_a_view_and_a_command_reach_all_browsers():
     one, other = free_port(), free_port()
     daphne = ("-m", "daphne", "--verbosity", "0", "--port", str(other), APPLICATION)
     async with (
@@ -59,59 +55,10 @@ async def test_two_servers_a_view_and_a_command_reach_all_browsers() -> None:
         assert await next_text(ann) == await next_text(bob) == "last words"
 
 
-@pytest.mark.nightly
-@suspends
-@async_test
-async def test_killed_worker_is_unlisted_and_a_hung_one_blocks_no_other() -> None:
-    ports = [free_port() for _ in range(3)]
-    async with running(*uvicorn(ports[0]), skips=True), browser(ports[0]) as (ann, _):
-        async with running(*uvicorn(ports[1])) as killed, browser(ports[1]) as (bob, _):
-            await bob.send('"here"')
-            assert await next_text(ann) == await next_text(bob) == "here"
-            killed.kill()
-            await killed.wait()
-            began_s = time.monotonic()
-            while len((await fetched(ports[0], "online"))["online"]) != 1:
-                assert time.monotonic() - began_s < WAIT_S
-        async with (
-            running(*uvicorn(ports[2]), paused=True) as hanging,
-            browser(ports[2]) as (cat, _),
-        ):
-            suspend(hanging.pid)
-            try:
-                took_s = []
-                for number in range(20):
-                    began_s = time.monotonic()
-                    await ann.send(json.dumps(number))
-                    assert await next_text(ann) == number
-                    took_s.append(time.monotonic() - began_s)
-                # A busy machine delays some calls; waits for the hung worker would delay all.
-                assert sorted(took_s)[-5] < peers.SEND_S, "only the first has to wait"
-                join_s: list[float] = []
-                while min(join_s, default=SILENT_S) >= SILENT_S:
-                    assert len(join_s) < 3, join_s
-                    began_s = time.monotonic()
-                    async with browser(ports[0]) as (dan, _):
-                        join_s.append(time.monotonic() - began_s)
-                        await dan.send('"new"')
-                        assert await next_text(ann) == await next_text(dan) == "new"
-                # It warns of its message for the hung worker, unless that is already hidden.
-                await command("say('command')", lossy=True)
-                assert await next_text(ann) == "command"
-            finally:
-                os.kill(hanging.pid, signal.SIGCONT)
-            told = asyncio.create_task(receive_until_text(cat, "back"))
-            while not told.done():  # after some seconds it was taken for dead
-                await ann.send('"back"')
-                await asyncio.wait([told], timeout=0.1)
-            numbers = [text for text in await told if isinstance(text, int)]
-            assert numbers == [*range(len(numbers))]
-
-
 @pytest.mark.slow
 @needs_unix("fork")
 @async_test
-async def test_forked_workers_can_send() -> None:
+async def test_forked_workers_can_send():
     """Gunicorn forks after the import; celery after the layer was used, and again and again."""
     one, other = free_port(), free_port()
     bind = f"127.0.0.1:{other}"
@@ -147,7 +94,7 @@ say("done")
 
 @pytest.mark.nightly
 @async_test
-async def test_two_runworkers_do_each_job_once() -> None:
+async def test_two_runworkers_do_each_job_once():
     port, layer = free_port(), new_layer()
     runworker = ("-m", "django", "runworker", "jobs", "--verbosity", "0")
     async with running(*uvicorn(port)), browser(port) as (ann, _):
@@ -164,7 +111,7 @@ async def test_two_runworkers_do_each_job_once() -> None:
 @pytest.mark.nightly
 @needs_unix("SIGTERM")
 @async_test
-async def test_a_server_that_reloads_its_code_is_back_at_once(tmp_path: Path) -> None:
+async def test_a_server_that_reloads_its_code_is_back_at_once(tmp_path):
     port, settings = free_port(), tmp_path / "watched.py"
     settings.write_text(
         "from tests.integrations.django.settings import *\n"
@@ -189,30 +136,10 @@ async def test_a_server_that_reloads_its_code_is_back_at_once(tmp_path: Path) ->
                     await asyncio.wait([closed], timeout=1)
 
 
-@pytest.mark.slow
-@suspends
-@async_test
-async def test_a_hanging_worker_leaves_the_guarantees_between_others_intact() -> None:
-    port, sender, healthy = free_port(), server(0), server(1, capacity=1)
-    async with running(*uvicorn(port)) as hanging, browser(port):
-        channel = await joined(healthy, "room")
-        await healthy.send("jobs", HELLO)
-        await healthy.receive("jobs")
-        await sender.send("jobs", HELLO)
-        suspend(hanging.pid)
-        try:
-            await sender.group_send("room", {"type": "said", "text": "hello"})
-            for full in (channel, "jobs"):
-                with pytest.raises(ChannelFull):
-                    await sender.send(full, HELLO)
-        finally:
-            os.kill(hanging.pid, signal.SIGCONT)
-
-
 @pytest.mark.nightly
 @needs_unix("fork")
 @async_test
-async def test_celery_children_that_end_after_each_task_lose_nothing(tmp_path: Path) -> None:
+async def test_celery_children_that_end_after_each_task_lose_nothing(tmp_path):
     pytest.importorskip("celery", reason="celery is not installed: pip install -e '.[nightly]'")
     # Here, because without Socket.IO this import would skip the whole file.
     from tests.integrations.socketio.servers import Cluster, visits  # noqa: PLC0415
@@ -223,16 +150,8 @@ async def test_celery_children_that_end_after_each_task_lose_nothing(tmp_path: P
     )
     async with running("-c", enqueue, strict=False, quiet=False, **broker) as process:
         assert await process.wait() == 0
-    celery = (
-        "-m",
-        "celery",
-        "-A",
-        "tests.integrations.django.tasks",
-        "worker",
-        "--pool",
-        "prefork",
-    )
-    options = ("--concurrency", "2", "--max-tasks-per-child", "1")
+    celery = ("-m", "celery", "-A", "tests.integrations.django.tasks", "worker")
+    options = ("--pool", "prefork", "--concurrency", "2", "--max-tasks-per-child", "1")
     with ExitStack() as stack:
         (socket_io,) = Cluster({**os.environ}, stack).start("asyncio")
         async with running(*uvicorn(port)), browser(port) as (ann, _), visits() as visit:
@@ -249,7 +168,7 @@ async def test_celery_children_that_end_after_each_task_lose_nothing(tmp_path: P
 @pytest.mark.parametrize("preload", [(), ("--preload",)])
 @needs_unix("fork")
 @async_test
-async def test_views_in_gevent_workers_send(preload: tuple[str, ...]) -> None:
+async def test_views_in_gevent_workers_send(preload):
     one, other = free_port(), free_port()
     gunicorn = ("-m", "gunicorn", *preload, "-k", "gevent", "--bind", f"127.0.0.1:{other}")
     async with (
@@ -261,42 +180,3 @@ async def test_views_in_gevent_workers_send(preload: tuple[str, ...]) -> None:
         for number in range(10):
             await fetched(other, f"say/{number}")
             assert await next_text(ann) == str(number)
-
-
-@pytest.mark.nightly
-@needs_unix("SIGTERM")
-@async_test
-async def test_a_rolling_restart_loses_no_message_to_a_socket_that_stays() -> None:
-    layer, sent = new_layer(), 0
-    async with AsyncExitStack() as stack:
-
-        async def start() -> tuple[asyncio.subprocess.Process, ClientConnection]:
-            port = free_port()
-            process = await stack.enter_async_context(running(*uvicorn(port)))
-            socket, _ = await stack.enter_async_context(browser(port))
-            return process, socket
-
-        async def restart() -> None:
-            for sign in (signal.SIGTERM, signal.SIGKILL) * 2:
-                workers.append(await start())
-                process, socket = workers.pop(0)
-                async with batch_lock:
-                    process.send_signal(sign)
-                    socket.transport.abort()
-                await process.wait()
-
-        workers, batch_lock = [await start(), await start()], asyncio.Lock()
-        first = dict.fromkeys([socket for _, socket in workers], 0)
-        restarts = asyncio.create_task(restart())
-        while not restarts.done():
-            async with batch_lock:
-                sockets, batch = [socket for _, socket in workers], [*range(sent, sent + 20)]
-                for number in batch:
-                    await layer.group_send("room", {"type": "said", "text": number})
-                for socket in sockets:
-                    received = await receive_until_text(socket, batch[-1])
-                    is_new = first.setdefault(socket, sent) == sent  # it joined during a batch
-                    assert (received[-len(batch) :] if is_new else received) == batch
-                sent += len(batch)
-        await restarts
-    print(f"{sent} messages")

@@ -1,7 +1,6 @@
 """Projects in different Python environments run on one host without a cluster name."""
 
 import sys
-from collections.abc import Iterator
 from contextlib import contextmanager
 
 import pytest
@@ -10,7 +9,11 @@ from django.conf import ENVIRONMENT_VARIABLE, LazySettings
 from crdtpubsub import ConfigError, Node, SyncNode
 from crdtpubsub._api.node import other_shared_nodes
 from crdtpubsub.django import ChannelLayer, PubSubChannelLayer, addressing
-from tests.integrations.django.helpers import HELLO, got, joined
+from tests.integrations.django.helpers import (
+    HELLO,
+    got,
+    joined,
+)
 from tests.support.coroutines import async_test
 
 pytestmark = pytest.mark.net
@@ -19,12 +22,12 @@ REFUSAL = "no cluster name.*environment '.*shop'"
 
 
 @pytest.fixture(autouse=True)
-def _cluster() -> None:
+def _cluster():
     """Use no private cluster, whose runtime directory would count as a name."""
 
 
 @contextmanager
-def process_in(environment: str) -> Iterator[None]:
+def process_in(environment):
     """Act as another process, which runs in the virtual environment with this name."""
     with pytest.MonkeyPatch.context() as patch, other_shared_nodes():
         patch.setattr(sys, "prefix", environment)
@@ -33,7 +36,7 @@ def process_in(environment: str) -> Iterator[None]:
 
 @pytest.mark.parametrize("layer_type", [ChannelLayer, PubSubChannelLayer])
 @async_test
-async def test_secret_key_alone_separates_the_layers(layer_type) -> None:
+async def test_secret_key_alone_separates_the_layers(layer_type):
     with process_in("shop"):
         shop = layer_type(secret_key="shop")
         customer = await joined(shop, "room")
@@ -48,7 +51,7 @@ async def test_secret_key_alone_separates_the_layers(layer_type) -> None:
 
 
 @async_test
-async def test_shared_node_of_a_layer_is_refused_beside_another_application() -> None:
+async def test_shared_node_of_a_layer_is_refused_beside_another_application():
     with process_in("shop"):
         shop = ChannelLayer(secret_key="shop")
         await joined(shop, "room")
@@ -69,7 +72,7 @@ async def test_shared_node_of_a_layer_is_refused_beside_another_application() ->
 
 
 @async_test
-async def test_shared_node_of_a_layer_is_granted_once_the_other_application_has_ended() -> None:
+async def test_shared_node_of_a_layer_is_granted_once_the_other_application_has_ended():
     with process_in("blog"):
         await joined(ChannelLayer(secret_key="blog"), "room")
         with process_in("shop"):
@@ -80,7 +83,7 @@ async def test_shared_node_of_a_layer_is_granted_once_the_other_application_has_
 
 
 @async_test
-async def test_layers_outside_a_project_refuse_each_other(monkeypatch) -> None:
+async def test_layers_outside_a_project_refuse_each_other(monkeypatch):
     monkeypatch.setattr(addressing, "settings", LazySettings())  # not configured
     monkeypatch.delenv(ENVIRONMENT_VARIABLE)
     with process_in("shop"):

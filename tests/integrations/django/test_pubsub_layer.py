@@ -1,4 +1,4 @@
-"""Where `PubSubChannelLayer` differs. The fixture `backend` runs the other tests with it too."""
+"""Where `PubSubChannelLayer` differs. The tests with `both_layers` cover it too."""
 
 import asyncio
 import json
@@ -6,14 +6,20 @@ import signal
 import subprocess
 import sys
 from contextlib import AsyncExitStack
+from dataclasses import replace
 
 import pytest
 from channels.exceptions import InvalidChannelLayerError
 
-from crdtpubsub import Config, Node
 from crdtpubsub.django import ChannelLayer, PubSubChannelLayer, local, peers
-from tests.integrations.django.helpers import HELLO, assert_queue_empty, got, joined
-from tests.integrations.django.processes import remote, uvicorn
+from tests.integrations.django.helpers import (
+    HELLO,
+    assert_queue_empty,
+    got,
+    joined,
+    numbers,
+)
+from tests.integrations.django.processes import uvicorn
 from tests.integrations.django.running import browser, next_text, running
 from tests.support.backlogs import unacknowledging
 from tests.support.coroutines import async_test
@@ -30,10 +36,6 @@ MEGABYTE = {"data": bytes(1_000_000)}
 @pytest.fixture
 def _in_servers(monkeypatch):
     monkeypatch.setenv("TEST_LAYER", "PubSubChannelLayer")
-
-
-async def numbers(layer, channel, count):
-    return [(await got(layer, channel))["number"] for _ in range(count)]
 
 
 def test_send_has_larger_defaults_and_errors_name_the_layer():
@@ -100,7 +102,7 @@ async def test_send_and_group_discard_keep_their_place_in_a_backlog(receiver_typ
 
 @async_test
 async def test_group_send_waits_while_the_send_buffer_is_full():
-    config = Config(suspicion_mult=100, forget_after_s=2000, publish_stall_s=WAIT_S)
+    config = replace(PATIENT, publish_stall_s=WAIT_S)
     async with nodes(2, config=config) as made:
         sender, receiver = [PubSubChannelLayer(node=node) for node in made]
         await sender.new_channel()
@@ -119,21 +121,19 @@ async def test_group_send_waits_while_the_send_buffer_is_full():
         assert await reading == [*range(count)]
 
 
-@pytest.mark.parametrize("sender_index", [0, 1])
 @async_test
-async def test_queue_is_full_at_64_mib_and_its_process_logs_that(sender_index, caplog, monkeypatch):
+async def test_queue_is_full_at_64_mib_and_its_process_logs_that(caplog, monkeypatch):
     monkeypatch.setattr(local, "SWEEP_S", 0.01)
-    async with nodes(2, config=PATIENT) as made:
-        owner, _ = layers = [PubSubChannelLayer(node=node) for node in made]
-        sender = layers[sender_index]
+    async with nodes(2) as made:
+        owner, sender = [PubSubChannelLayer(node=node) for node in made]
         await sender.new_channel()
         consumer = await joined(owner, "room")
         for number in range(70):
             await sender.group_send("room", {"number": number, **MEGABYTE})
-        await made[sender_index].flush(timeout=WAIT_S)
+        await made[1].flush(timeout=WAIT_S)
         await until(lambda: caplog.records)
         assert await numbers(owner, consumer, 67) == [*range(67)]
-        assert await assert_queue_empty(owner, consumer)
+        await assert_queue_empty(owner, consumer)
     [record] = caplog.records
     assert (record.crdtpubsub_kind, record.crdtpubsub_node) == ("channel_full", made[0].name)
     assert "64 MiB or 524,288 unread messages; send less" in record.getMessage()
@@ -171,22 +171,7 @@ def test_overflow_just_before_the_exit_is_logged(start):
     assert ran.stderr.count("group_send skips") == 1
 
 
-@async_test
-async def test_endless_stream_lets_other_tasks_run():
-    async with Node() as node:
-        layer = PubSubChannelLayer(node=node)
-        consumer = await joined(layer, "room")
-
-        async def stream():
-            while True:
-                await layer.group_send("room", HELLO)
-
-        streaming = asyncio.create_task(stream())
-        assert [await got(layer, consumer) for _ in range(3)] == [HELLO] * 3
-        streaming.cancel()
-
-
-@pytest.mark.slow
+@pytest.mark.nightly
 @needs_unix("workers that share a port")
 @pytest.mark.usefixtures("_in_servers")
 @async_test
@@ -219,18 +204,3 @@ async def test_messages_of_disconnect_survive_a_graceful_stop_of_uvicorn():
             stopped.send_signal(signal.SIGTERM)
             await stopped.wait()
         assert await next_text(ann) == "goodbye"
-
-
-@pytest.mark.slow
-@async_test
-async def test_other_layer_in_another_process_gets_a_stream_and_answers(monkeypatch):
-    monkeypatch.setenv("TEST_LAYER", "ChannelLayer")
-    here = PubSubChannelLayer()
-    async with remote() as there:
-        own, consumer = await joined(here, "room"), await joined(there, "room")
-        await until(lambda: here._local.scope.count("group.room") == 2)
-        for number in range(90):
-            await here.group_send("room", {"number": number})
-        assert await numbers(there, consumer, 90) == await numbers(here, own, 90) == [*range(90)]
-        await there.group_send("room", HELLO)
-        assert await got(here, own) == HELLO

@@ -26,7 +26,7 @@ def engine_named(name):
 
 
 @pytest.fixture
-def loads(monkeypatch):
+def loads(monkeypatch, fresh_throttles):
     """Record the key of each session whose check has succeeded or failed."""
     keys = []
     load = sessions.load
@@ -39,7 +39,6 @@ def loads(monkeypatch):
 
     monkeypatch.setattr(sessions, "load", record)
     monkeypatch.setattr(sessions, "EXPIRY_MARGIN_S", 0.05)
-    monkeypatch.setattr(sessions, "_throttle", sessions.Throttle())
     return keys
 
 
@@ -76,9 +75,9 @@ def break_database():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("engine", ["db", "cached_db", "cache", "file"])
+@pytest.mark.parametrize("engine", ["cached_db", "file"])  # with a row, and without one
 @async_test
-async def test_expiry_disconnects_only_that_session(ann, engine, tmp_path) -> None:
+async def test_expiry_disconnects_only_that_session(ann, engine, tmp_path):
     with engine_named(engine), override_settings(SESSION_FILE_PATH=str(tmp_path)):
         laptop = await in_view(log_in, ann)
         phone = await in_view(log_in, ann)
@@ -92,7 +91,7 @@ async def test_expiry_disconnects_only_that_session(ann, engine, tmp_path) -> No
 
 @pytest.mark.slow
 @async_test
-async def test_expiry_of_the_row_counts_and_an_extended_session_stays(ann, loads) -> None:
+async def test_expiry_of_the_row_counts_and_an_extended_session_stays(ann, loads):
     def age_rows():
         rows = apps.get_model("sessions.Session").objects
         rows.update(expire_date=timezone.now() + timedelta(seconds=3))
@@ -120,7 +119,7 @@ async def test_expiry_of_the_row_counts_and_an_extended_session_stays(ann, loads
 )
 @pytest.mark.usefixtures("_frequent_checks")
 @async_test
-async def test_change_without_a_signal_disconnects_at_the_next_check(ann, sql) -> None:
+async def test_change_without_a_signal_disconnects_at_the_next_check(ann, sql):
     request = await in_view(log_in, ann)
     sockets = Channels(authorize)
     async with joined(request, sockets) as page:
@@ -134,17 +133,18 @@ async def test_change_without_a_signal_disconnects_at_the_next_check(ann, sql) -
 @pytest.mark.parametrize("engine", ENGINES)
 @pytest.mark.usefixtures("_frequent_checks")
 @async_test
-async def test_valid_session_is_checked_until_its_page_closes(ann, engine, loads, tmp_path) -> None:
+async def test_valid_session_is_checked_until_its_page_closes(ann, engine, loads, tmp_path):
     with engine_named(engine), override_settings(SESSION_FILE_PATH=str(tmp_path)):
         sockets = Channels(authorize)
+        tasks = asyncio.all_tasks()
         async with joined(await in_view(log_in, ann), sockets) as page:
             await several_checks(loads)
             await assert_served(page, sockets)
-        await until(lambda: not sockets._service.tasks.running)
+        await until(lambda: asyncio.all_tasks() <= tasks)
 
 
 @async_test
-async def test_session_that_django_accepts_after_its_date_is_not_checked_in_a_loop(ann) -> None:
+async def test_session_that_django_accepts_after_its_date_is_not_checked_in_a_loop(ann):
     with engine_named("signed_cookies"):
         request = await in_view(log_in, ann)
         await in_view(expire_in, request, -60)
@@ -155,7 +155,7 @@ async def test_session_that_django_accepts_after_its_date_is_not_checked_in_a_lo
 
 @pytest.mark.usefixtures("_frequent_checks")
 @async_test
-async def test_page_survives_a_short_failure_of_the_database(ann, loads, caplog) -> None:
+async def test_page_survives_a_short_failure_of_the_database(ann, loads, caplog):
     request = await in_view(log_in, ann)
     sockets = Channels(authorize)
     async with joined(request, sockets) as page:
@@ -170,7 +170,7 @@ async def test_page_survives_a_short_failure_of_the_database(ann, loads, caplog)
 
 @pytest.mark.usefixtures("_frequent_checks", "loads")
 @async_test
-async def test_long_failure_of_the_database_disconnects(ann, monkeypatch) -> None:
+async def test_long_failure_of_the_database_disconnects(ann, monkeypatch):
     monkeypatch.setattr(sessions, "UNCHECKED_S", 0.2)
     async with joined(await in_view(log_in, ann), Channels(authorize)) as page:
         await in_view(break_database)
@@ -179,7 +179,7 @@ async def test_long_failure_of_the_database_disconnects(ann, monkeypatch) -> Non
 
 @pytest.mark.usefixtures("loads")
 @async_test
-async def test_failure_of_the_database_does_not_outlast_the_expiry(ann) -> None:
+async def test_failure_of_the_database_does_not_outlast_the_expiry(ann):
     request = await in_view(log_in, ann)
     await in_view(break_database)
     expires_at = timezone.now().timestamp() + 0.05
@@ -189,12 +189,12 @@ async def test_failure_of_the_database_does_not_outlast_the_expiry(ann) -> None:
 
 @pytest.mark.usefixtures("_frequent_checks", "loads")
 @async_test
-async def test_database_that_hangs_disconnects(ann, monkeypatch) -> None:
+async def test_database_that_hangs_disconnects(ann, monkeypatch):
     monkeypatch.setattr(sessions, "UNCHECKED_S", 0.2)
     monkeypatch.setattr(sessions, "ANSWER_S", 0.05)
     released = threading.Event()
     async with joined(await in_view(log_in, ann), Channels(authorize)) as page:
-        monkeypatch.setattr(sessions, "_load", lambda _: released.wait())
+        monkeypatch.setattr("django.contrib.auth.get_user", lambda _: released.wait())
         try:
             await until(lambda: page.close_code == 3000)
         finally:

@@ -11,15 +11,21 @@ from channels.layers import channel_layers
 from channels.testing import WebsocketCommunicator
 
 from crdtpubsub import Lost, QueueFullError
-from crdtpubsub.django import ChannelLayer, inbox, peers
-from tests.integrations.django.helpers import HELLO, got, joined, new_layer, swept
+from crdtpubsub.django import inbox, peers
+from tests.integrations.django.helpers import (
+    HELLO,
+    got,
+    joined,
+    new_layer,
+    swept,
+)
 from tests.integrations.silence import silent_nodes
 from tests.support.coroutines import async_test
 from tests.support.faults import silence
 from tests.support.nodes import WAIT_S, until
 from tests.support.pairs import pair_of
 
-pytestmark = [pytest.mark.net, pytest.mark.usefixtures("backend")]
+pytestmark = pytest.mark.net
 
 SENDS = 10
 
@@ -27,16 +33,16 @@ SENDS = 10
 class Chat(AsyncJsonWebsocketConsumer):
     channel_layer_alias = "worker"
 
-    async def connect(self) -> None:
+    async def connect(self):
         await self.channel_layer.group_add("room", self.channel_name)
         await self.accept()
         await self.send_json(self.channel_name)
 
-    async def chat_message(self, event) -> None:
+    async def chat_message(self, event):
         await self.send_json(event["text"])
 
 
-async def connect(layer: ChannelLayer, monkeypatch) -> tuple[WebsocketCommunicator, str]:
+async def connect(layer, monkeypatch):
     """Return a browser of that layer, and the channel of its consumer."""
     monkeypatch.setitem(channel_layers.backends, "worker", layer)
     socket = WebsocketCommunicator(Chat.as_asgi(), "/")
@@ -44,13 +50,13 @@ async def connect(layer: ChannelLayer, monkeypatch) -> tuple[WebsocketCommunicat
     return socket, await socket.receive_json_from(timeout=WAIT_S)
 
 
-async def close_ended_inboxes(layer: ChannelLayer, later) -> None:
+async def close_ended_inboxes(later):
     """Advance the clock until the layer regards its ended consumers as gone, and let it sweep."""
     later(inbox.GONE_S)
-    await swept(layer)
+    await swept()
 
 
-async def send_to_channel_and_room(layer: ChannelLayer, channel: str) -> None:
+async def send_to_channel_and_room(layer, channel):
     for _ in range(SENDS):
         await layer.send(channel, HELLO)
         await layer.group_send("room", HELLO)
@@ -69,11 +75,11 @@ async def test_messages_for_a_consumer_that_ends_cause_no_report(
         await sender.send(channel, HELLO)
         assert await socket.receive_json_from(timeout=WAIT_S) == "hello"
 
-        async def end() -> None:
+        async def end():
             await socket.disconnect(timeout=WAIT_S)
             await sender.send(channel, HELLO)  # it stays unread
             if ending == "browser":
-                await close_ended_inboxes(worker, later)
+                await close_ended_inboxes(later)
             elif ending == "worker":
                 await worker_node.close()
             else:
@@ -98,7 +104,7 @@ async def test_held_message_for_a_consumer_that_has_ended_causes_no_report(
         socket, channel = await connect(worker, monkeypatch)
         await sender.send(channel, HELLO)
         await socket.disconnect(timeout=WAIT_S)
-        await close_ended_inboxes(worker, later)
+        await close_ended_inboxes(later)
 
         await pair.cut()
         silence(pair.here, pair.peer)
@@ -130,7 +136,7 @@ async def test_send_to_a_consumer_that_is_known_to_have_ended_causes_no_report(
         socket, channel = await connect(owner, monkeypatch)
         await sender.send(bystander, HELLO)
         await socket.disconnect(timeout=WAIT_S)
-        await close_ended_inboxes(owner, later)
+        await close_ended_inboxes(later)
         await worker_node.close()
         await until(lambda: len(sender_node.peers()) == 1)
         if not is_confirmed:

@@ -3,7 +3,6 @@
 import asyncio
 import subprocess
 import sys
-from typing import Any
 
 import django
 import pytest
@@ -13,13 +12,13 @@ from crdtpubsub import ConfigError
 from crdtpubsub.django import get_user
 
 
-def user_of(cookie: str) -> str:
+def user_of(cookie):
     """The name of the user whose browser sends that, or ''."""
     scope = {"type": "websocket", "headers": [(b"host", b"x"), (b"cookie", cookie.encode())]}
     return str(asyncio.run(get_user(scope)))
 
 
-def test_session_of_a_view_identifies_the_user(ann: Any) -> None:
+def test_session_of_a_view_identifies_the_user(ann):
     nobody = "AnonymousUser"
     browser = Client()
     browser.force_login(ann)
@@ -38,14 +37,14 @@ def test_session_of_a_view_identifies_the_user(ann: Any) -> None:
     assert user_of(session) == nobody
 
 
-def test_app_must_be_installed() -> None:
+def test_app_must_be_installed():
     django.setup()
     with override_settings(INSTALLED_APPS=[]), pytest.raises(ConfigError, match="INSTALLED_APPS"):
         user_of("")
 
 
 @pytest.mark.slow
-def test_channels_is_not_needed() -> None:
+def test_channels_is_not_needed():
     program = "import sys, crdtpubsub.django; print('channels' in sys.modules)"
     ran = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True)
     assert ran.stdout.strip() == b"False"

@@ -4,9 +4,7 @@ import asyncio
 import json
 import subprocess
 import sys
-from collections.abc import Iterator
 from contextlib import contextmanager
-from pathlib import Path
 from typing import Final
 from urllib.request import urlopen
 
@@ -28,7 +26,7 @@ PAGE: Final = "docs/guide/socketio.md"
 
 
 @contextmanager
-def served(directory: Path, *command: str) -> Iterator[None]:
+def served(directory, *command):
     with subprocess.Popen([sys.executable, "-m", *command], cwd=directory) as server:
         try:
             yield
@@ -39,7 +37,7 @@ def served(directory: Path, *command: str) -> Iterator[None]:
 
 @pytest.mark.nightly
 @async_test
-async def test_programs_of_the_guide_share_their_rooms(tmp_path: Path) -> None:
+async def test_programs_of_the_guide_share_their_rooms(tmp_path):
     for name, text in programs(PAGE).items():
         (tmp_path / name).write_text(text, "utf-8")
     asgi, flask = free_port(), free_port()
@@ -52,7 +50,7 @@ async def test_programs_of_the_guide_share_their_rooms(tmp_path: Path) -> None:
             ann, bob, cid = [await visit(port) for port in (asgi, asgi, flask)]
             await ann.ask("join", "lobby")
 
-            async def bob_sees_both() -> bool:  # another worker sees Ann's join a moment later
+            async def bob_sees_both():  # another worker sees Ann's join a moment later
                 return set(await bob.ask("join", "lobby")) == {ann.sid, bob.sid}
 
             await until(bob_sees_both)
@@ -65,7 +63,7 @@ async def test_programs_of_the_guide_share_their_rooms(tmp_path: Path) -> None:
             for each in (ann, bob, cid):
                 assert await each.next("ordered") == 7
 
-            def online() -> object:
+            def online():
                 with urlopen(f"http://127.0.0.1:{flask}/online", timeout=WAIT_S) as answer:
                     return json.load(answer)
 
@@ -74,7 +72,7 @@ async def test_programs_of_the_guide_share_their_rooms(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @async_test
-async def test_logout_recipe_disconnects_one_user(tmp_path: Path) -> None:
+async def test_logout_recipe_disconnects_one_user(tmp_path):
     name, port = "server.py", free_port()
     (tmp_path / name).write_text(programs("docs/guide/browsers/logout.md")[name], "utf-8")
     with served(tmp_path, "uvicorn", "--port", str(port), "--log-level", "warning", "server:app"):

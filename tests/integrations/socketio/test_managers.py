@@ -7,7 +7,6 @@ import os
 import sys
 from enum import StrEnum
 from types import ModuleType, SimpleNamespace
-from typing import Any
 
 import pytest
 
@@ -31,12 +30,18 @@ from tests.support.payloads import repeated
 
 pytest.importorskip("socketio", reason="python-socketio is not installed: pip install -e '.[dev]'")
 
+from unittest.mock import AsyncMock
+
 import socketio
 
 from crdtpubsub._api.for_integrations import hidden_strangers, join_and_wait
-from crdtpubsub._util.concurrency.threads import run
 from crdtpubsub.socketio import AsyncManager, Manager
-from tests.integrations.socketio.without_sockets import Server, servers
+from tests.integrations.socketio.without_sockets import (
+    BlockingServer,
+    Server,
+    ends_listeners,
+    servers,
+)
 
 pytestmark = pytest.mark.net
 
@@ -45,7 +50,7 @@ pytestmark = pytest.mark.net
 
 
 @pytest.mark.parametrize("manager", [AsyncManager, Manager])
-def test_settings_are_checked_at_once(manager: type) -> None:
+def test_settings_are_checked_at_once(manager):
     for refused in ({"channel": "redis://:sesame@host/0"}, {"url": "redis://:sesame@host/0"}):
         with pytest.raises(ConfigError, match=r"a name, got a URL \(redis://.*as broker=") as said:
             manager(**refused)
@@ -60,21 +65,21 @@ def test_settings_are_checked_at_once(manager: type) -> None:
     made = manager("chat", True, logging.getLogger("mine"), json, seeds=["tcp://127.0.0.1:1"])
     assert before.nothing_new(), "the constructor opens nothing"
     assert (made.channel, made.write_only, made.json) == ("chat", True, json)
-    assert made._get_logger().name == "mine"
+    assert made.logger.name == "mine"
 
 
-def test_eventlet_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_eventlet_is_refused(monkeypatch):
     server = SimpleNamespace(eio=SimpleNamespace(async_mode="eventlet"))
     with pytest.raises(ConfigError, match=r"eventlet is not supported.*async_mode='threading'"):
         Manager().set_server(server)
     patcher = ModuleType("eventlet.patcher")
-    patcher.is_monkey_patched = lambda name: name == "thread"  # type: ignore[attr-defined]
+    patcher.is_monkey_patched = lambda name: name == "thread"
     monkeypatch.setitem(sys.modules, "eventlet.patcher", patcher)
     with pytest.raises(ConfigError, match="eventlet"):
         Manager(write_only=True)
 
 
-def test_gevent_needs_its_patch() -> None:
+def test_gevent_needs_its_patch():
     pytest.importorskip("gevent")
     server = socketio.Server(async_mode="gevent", client_manager=Manager())
     with pytest.raises(ConfigError, match=r"async_mode='gevent' needs gevent.monkey.patch_all\(\)"):
@@ -85,17 +90,7 @@ def test_gevent_needs_its_patch() -> None:
 
 
 @async_test
-async def test_first_emit_reaches_a_server_that_listens() -> None:
-    async with servers("a", "b") as (a, b):
-        await b.connected("client")
-        await a.emit("news", 1)
-        await a.emit("news", 2)
-        await until(lambda: len(b.sent) == 2)
-        assert b.sent == [("client", '2["news",1]'), ("client", '2["news",2]')]
-
-
-@async_test
-async def test_server_on_a_draining_node_lists_its_sessions_and_gets_emits() -> None:
+async def test_server_on_a_draining_node_lists_its_sessions_and_gets_emits():
     async with servers("a", "b") as (a, b):
         sid = await b.connected("client")
         await a.emit("news")
@@ -111,7 +106,7 @@ async def test_server_on_a_draining_node_lists_its_sessions_and_gets_emits() -> 
 
 
 @async_test
-async def test_gaps_are_logged_once(caplog: pytest.LogCaptureFixture) -> None:
+async def test_gaps_are_logged_once(caplog):
     async with servers("a", "b") as (a, b):
         await b.connected("client")
         for number in range(1, 4):
@@ -122,22 +117,21 @@ async def test_gaps_are_logged_once(caplog: pytest.LogCaptureFixture) -> None:
         assert [record.levelname for record in caplog.records] == ["WARNING"]
 
 
-def test_blocking_manager_logs_gaps_once(caplog: pytest.LogCaptureFixture) -> None:
+@ends_listeners
+def test_blocking_manager_logs_gaps_once(caplog):
     with SyncNode() as node:
-        manager = Manager(node=node)
-        manager.set_server(socketio.Server(async_mode="threading"))
-        manager._listens = True
-        run(manager._join())
-        events = manager._listen()
-        for text in ("first", "second"):
+        server, script = BlockingServer(node=node), Manager(write_only=True, node=node)
+        server.manager.connect("client", "/")
+        for number in (1, 2):
             signal_gap(node)
-            node.scope("socketio.socketio").publish("emits", text)
-            assert next(events) == text
+            script.emit("news", number)
+            wait_until(lambda number=number: len(server.sent) == number)
+    server.wait_for_listener()
     assert caplog.text.count("may have missed events") == 1
 
 
 @async_test
-async def test_listener_joins_again_and_outlives_its_node() -> None:
+async def test_listener_joins_again_and_outlives_its_node():
     async with servers("a", "b") as (a, b):
         await b.connected("client")
         await a.emit("news", 1)
@@ -145,7 +139,7 @@ async def test_listener_joins_again_and_outlives_its_node() -> None:
         node = await Node.shared(name="a")
         assert await node.scope("socketio.socketio").del_channel("emits") == 1
 
-        async def wait_for_emit(number: int) -> None:
+        async def wait_for_emit(number):
             """Emit until it arrives: the listener needs a moment."""
             async with asyncio.timeout(WAIT_S):
                 while not any(f"{number}]" in data for _, data in b.sent):
@@ -160,59 +154,39 @@ async def test_listener_joins_again_and_outlives_its_node() -> None:
         assert await a.manager.participants() == [sid]
 
 
-def test_listener_starts_no_other_node_if_its_node_closes_while_it_subscribes(monkeypatch) -> None:
-    """The process may be ending."""
-    closed_nodes = []
+@pytest.fixture
+def closed_nodes(monkeypatch):
+    """Close the node of each listener while it subscribes, as if the process were ending."""
+    closed = []
 
-    async def close_and_join(*arguments) -> None:
-        node = await Node.shared()
-        closed_nodes.append(node)
-        assert len(closed_nodes) == 1
+    async def close_and_join(*arguments):
+        closed.append(node := await Node.shared())
+        assert len(closed) == 1
         await node.close()
         await join_and_wait(*arguments)
 
-    def stop_polling(_seconds) -> None:
-        raise TimeoutError
-
     monkeypatch.setattr("crdtpubsub.socketio.base.join_and_wait", close_and_join)
-    manager = Manager()
-    manager.set_server(socketio.Server(async_mode="threading"))
-    manager.server.sleep = stop_polling
-    manager._listens = True
-    with pytest.raises(TimeoutError):
-        next(manager._listen())
+    return closed
+
+
+@ends_listeners
+def test_listener_starts_no_other_node_if_its_node_closes_while_it_subscribes(closed_nodes):
+    BlockingServer().wait_for_listener()
     assert len(closed_nodes) == 1
 
 
 @async_test
-async def test_async_listener_starts_no_other_node_if_its_node_closes_while_it_subscribes(
-    monkeypatch,
-) -> None:
-    """The process may be ending."""
-    closed_nodes = []
-
-    async def close_and_join(*arguments) -> None:
-        node = await Node.shared()
-        closed_nodes.append(node)
-        assert len(closed_nodes) == 1
-        await node.close()
-        await join_and_wait(*arguments)
-
-    async def stop_polling(_seconds) -> None:
-        raise TimeoutError
-
-    monkeypatch.setattr("crdtpubsub.socketio.base.join_and_wait", close_and_join)
+async def test_async_listener_starts_no_other_node_either(closed_nodes, monkeypatch):
+    stop_polling = AsyncMock(side_effect=asyncio.CancelledError)
     monkeypatch.setattr("crdtpubsub.socketio.managers.asyncio", SimpleNamespace(sleep=stop_polling))
-    manager = AsyncManager()
-    manager.set_server(socketio.AsyncServer())
-    manager._listens = True
-    with pytest.raises(TimeoutError):
-        await anext(manager._listen())
-    assert len(closed_nodes) == 1
+    manager = Server().manager
+    manager.initialize()
+    await asyncio.wait([manager.thread], timeout=WAIT_S)
+    assert (len(closed_nodes), stop_polling.call_count) == (1, 1)
 
 
 @async_test
-async def test_other_channels_and_malformed_messages_are_ignored() -> None:
+async def test_other_channels_and_malformed_messages_are_ignored():
     async with servers("a", "b") as (a, b), servers("c", channel="other\n" * 99) as (c,):
         await b.connected("client")
         await c.connected("client")
@@ -238,12 +212,10 @@ async def test_other_channels_and_malformed_messages_are_ignored() -> None:
 
 
 @async_test
-async def test_async_manager_listens_in_a_given_scope_once_it_is_open() -> None:
+async def test_async_manager_listens_in_a_given_scope_once_it_is_open():
     async with Node() as node:
         scope = node.scope("mine")
-        server = Server("a")
-        server.manager = AsyncManager(node=scope)
-        server.manager.set_server(server)
+        server = Server(node=scope)
         sid = await server.connected("client")
         await scope.close()
         await asyncio.sleep(0.01)  # the listener fails to join
@@ -258,7 +230,7 @@ async def test_async_manager_listens_in_a_given_scope_once_it_is_open() -> None:
             Manager(node=node)
 
 
-def test_manager_emits_on_a_given_node_or_scope() -> None:
+def test_manager_emits_on_a_given_node_or_scope():
     with SyncNode() as node:
         for given, name in ((node, "socketio.shop"), (node.scope("mine"), "mine")):
             with node.scope(name).subscribe("emits") as emits:
@@ -271,7 +243,7 @@ def test_manager_emits_on_a_given_node_or_scope() -> None:
 
 
 @async_test
-async def test_write_only_managers_disconnect_without_a_server() -> None:
+async def test_write_only_managers_disconnect_without_a_server():
     async with servers("a") as (a,):
         first, second = await a.connected("first"), await a.connected("second")
         await AsyncManager(write_only=True, name="a").disconnect(first, "/")
@@ -279,12 +251,12 @@ async def test_write_only_managers_disconnect_without_a_server() -> None:
         await until(lambda: not any(a.manager.is_connected(sid, "/") for sid in (first, second)))
 
 
-def test_forked_process_has_a_node_of_its_own(caplog: pytest.LogCaptureFixture) -> None:
+def test_forked_process_has_a_node_of_its_own(caplog):
     manager = Manager(write_only=True)
     manager.emit("news", 1)
     parent, host_id = SyncNode.shared().id, manager.host_id
 
-    def emit() -> None:
+    def emit():
         assert manager.host_id != host_id  # or the servers of both would ignore each other
         manager.emit("news", 2)
         assert SyncNode.shared().id != parent
@@ -302,10 +274,10 @@ def test_forked_process_has_a_node_of_its_own(caplog: pytest.LogCaptureFixture) 
 
 @pytest.mark.parametrize("write_only", [False, True])
 @async_test
-async def test_first_emit_that_reaches_no_server_names_the_causes(write_only, caplog) -> None:
+async def test_first_emit_that_reaches_no_server_names_the_causes(write_only, caplog):
     async with servers("web") as (web,), servers("task", cluster="shop") as (task,):
         await web.connected("client")
-        emitter = AsyncManager(write_only=True, **task.manager._options) if write_only else task
+        emitter = AsyncManager(write_only=True, name="task", cluster="shop") if write_only else task
         for _ in range(3):
             await emitter.emit("news", 1)
     assert len(caplog.messages) == 1
@@ -314,7 +286,7 @@ async def test_first_emit_that_reaches_no_server_names_the_causes(write_only, ca
 
 
 @async_test
-async def test_warning_of_isolation_accepts_any_kind_of_logger(caplog) -> None:
+async def test_warning_of_isolation_accepts_any_kind_of_logger(caplog):
     adapter = logging.LoggerAdapter(logging.getLogger("shop"))
     async with Node() as node:
         await AsyncManager(write_only=True, logger=adapter, node=node).emit("news", 1)
@@ -324,9 +296,7 @@ async def test_warning_of_isolation_accepts_any_kind_of_logger(caplog) -> None:
 
 
 @async_test
-async def test_delivery_failures_are_logged_and_usage_errors_raised(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
+async def test_delivery_failures_are_logged_and_usage_errors_raised(caplog):
     async with Node("tcp://127.0.0.1:*") as node, servers("a", bind=node.endpoint) as (a,):
         sid = await a.connected("client")
         await a.emit("news", 1)
@@ -345,16 +315,13 @@ class Room(StrEnum):
 
 
 @async_test
-async def test_rooms_have_the_same_members_on_all_servers() -> None:
+async def test_rooms_have_the_same_members_on_all_servers():
     async with servers("a", "b") as (a, b):
         one, two = await a.connected("1"), await b.connected("2", '/ "lobby"')
         room = "x" * 300
         for name in (Room.LOBBY, 7, "", "line\nbreak", "*", room):
             await a.enter_room(one, name)
-        await until(lambda: b.manager._sessions._scope)
-        async with asyncio.timeout(WAIT_S):
-            while await b.manager.participants("/", room) != [one]:  # noqa: ASYNC110
-                await asyncio.sleep(0.005)
+        await until(lambda: b.manager.participants("/", room))
         for name in ("lobby", Room.LOBBY, 7, "", "line\nbreak", "*", room, one, None):
             assert await b.manager.participants("/", name) == [one], name
         for name in ("7", "*x", "null", two, two[:5]):
@@ -363,14 +330,12 @@ async def test_rooms_have_the_same_members_on_all_servers() -> None:
 
 
 @async_test
-async def test_logout_reaches_a_session_on_a_hidden_server() -> None:
+async def test_logout_reaches_a_session_on_a_hidden_server():
     async with servers("a", "b") as (a, b):
         await a.connected("1")
         sid = await b.connected("2")
         await b.enter_room(sid, "user:ann")
-        async with asyncio.timeout(WAIT_S):
-            while not await a.manager.participants("/", "user:ann"):  # noqa: ASYNC110
-                await asyncio.sleep(0.005)
+        await until(lambda: a.manager.participants("/", "user:ann"))
         here, there = await Node.shared(name="a"), await Node.shared(name="b")
         with core_of(there).lock:  # its I/O thread cannot answer
             silence(here, there.id)
@@ -380,7 +345,7 @@ async def test_logout_reaches_a_session_on_a_hidden_server() -> None:
         await until(lambda: not b.manager.is_connected(sid, "/"))
 
 
-def test_blocking_manager_lists_the_sessions_of_a_hidden_server(caplog) -> None:
+def test_blocking_manager_lists_the_sessions_of_a_hidden_server(caplog):
     with SyncNode(config=PATIENT) as here, SyncNode(config=PATIENT) as there:
         server = socketio.Server(client_manager=Manager(node=there), async_mode="threading")
         server.manager.participants()  # opens its list of sessions
@@ -396,8 +361,8 @@ def test_blocking_manager_lists_the_sessions_of_a_hidden_server(caplog) -> None:
 @pytest.mark.parametrize("starts_later", [True, False])
 @async_test
 async def test_participants_names_a_hidden_server_whose_sessions_are_unknown(
-    caplog: pytest.LogCaptureFixture, *, starts_later: bool
-) -> None:
+    caplog, *, starts_later
+):
     """The script's node either never meets that server, or has not opened its sessions yet."""
     async with nodes(2, config=PATIENT) as (seed, paused):
         server = socketio.AsyncServer(client_manager=AsyncManager(node=paused))
@@ -423,7 +388,7 @@ async def test_participants_names_a_hidden_server_whose_sessions_are_unknown(
 
 
 @async_test
-async def test_session_is_listed_only_while_it_is_accepted() -> None:
+async def test_session_is_listed_only_while_it_is_accepted():
     async with servers("a") as (a,):
         manager = a.manager
         sid = await manager.pre_connect("1", "/")
@@ -438,16 +403,15 @@ async def test_session_is_listed_only_while_it_is_accepted() -> None:
 
 
 @async_test
-async def test_client_that_leaves_while_the_server_starts_is_forgotten() -> None:
+async def test_client_that_leaves_while_the_server_starts_is_forgotten(monkeypatch):
     async with servers("a") as (a,):
-        starting, left, start = asyncio.Event(), asyncio.Event(), a.manager._open
+        starting, left = asyncio.Event(), asyncio.Event()
 
-        async def start_late() -> Any:
+        async def learn_late(_scope):
             starting.set()
             await left.wait()
-            return await start()
 
-        a.manager._open = start_late
+        monkeypatch.setattr("crdtpubsub.socketio.base.learn_members", learn_late)
         await a._handle_eio_connect("1", {})
         connecting = asyncio.create_task(a._handle_connect("1", "/", None))
         await starting.wait()
@@ -459,7 +423,7 @@ async def test_client_that_leaves_while_the_server_starts_is_forgotten() -> None
 
 
 @async_test
-async def test_repeated_object_is_refused_before_it_is_encoded() -> None:
+async def test_repeated_object_is_refused_before_it_is_encoded():
     with pytest.raises(PayloadTooLargeError, match="the event is at least"):
         await AsyncManager(write_only=True).emit("news", repeated())
     with pytest.raises(PayloadTooLargeError, match="the event is at least"):

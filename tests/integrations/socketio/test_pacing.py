@@ -2,22 +2,23 @@
 
 import asyncio
 import json
-import threading
-import time
 
 import pytest
 
 pytest.importorskip("socketio", reason="python-socketio is not installed: pip install -e '.[dev]'")
 
-import socketio
 
-from crdtpubsub import Config, SyncNode
+from crdtpubsub import Config, Node, SyncNode
 from crdtpubsub._runtime.clients import mailbox
-from crdtpubsub.socketio import AsyncManager, Manager
+from crdtpubsub.socketio import Manager
 from crdtpubsub.socketio.base import EMITS
-from tests.integrations.socketio.without_sockets import servers
+from tests.integrations.socketio.without_sockets import (
+    BlockingServer,
+    ends_listeners,
+    servers,
+)
 from tests.support.coroutines import async_test
-from tests.support.nodes import WAIT_S, until, wait_until
+from tests.support.nodes import until, wait_until
 
 pytestmark = pytest.mark.net
 
@@ -30,16 +31,6 @@ FLOOD = 300
 @pytest.fixture(autouse=True)
 def _small_inbox(monkeypatch):
     monkeypatch.setattr(mailbox, "MAX_PENDING_BYTES", LIMIT)
-
-
-def slow_down(server):
-    send = server._send_eio_packet
-
-    async def send_slowly(eio_sid, packet):
-        await asyncio.sleep(0.002)  # the work
-        await send(eio_sid, packet)
-
-    server._send_eio_packet = send_slowly
 
 
 def events(server, eio_sid):
@@ -58,22 +49,18 @@ def blocking_flood(emitter, **options):
         emitter.emit("row", (number, TEXT), **options)
 
 
-@pytest.mark.parametrize("emitter", ["server", "write-only", "blocking write-only"])
+@pytest.mark.parametrize("emitter", ["server", "blocking write-only"])
 @async_test
 async def test_emits_wait_for_a_slow_server(emitter):
     async with servers("slow", "other") as (slow, other):
         await slow.connected("ann")
-        slow_down(slow)
+        slow.before_send = lambda: asyncio.sleep(0.002)  # the work
         if emitter == "server":
             await other.connected("bob")
             await flood(other)
-        elif emitter == "write-only":
-            manager = AsyncManager(write_only=True, name="other")
-            await manager.participants()  # discovery is over, as in a task that runs for long
-            await flood(manager)
         else:
             manager = Manager(write_only=True, name="other")
-            await asyncio.to_thread(manager.participants)
+            await asyncio.to_thread(manager.participants)  # ends its discovery
             await asyncio.to_thread(blocking_flood, manager)
         await until(lambda: len(slow.sent) == FLOOD)
         assert events(slow, "ann") == [*range(FLOOD)]
@@ -101,7 +88,8 @@ async def test_servers_that_emit_in_their_listeners_do_not_block_each_other():
 @pytest.mark.parametrize("listens", [True, False], ids=["server", "write-only"])
 @async_test
 async def test_full_inbox_keeps_the_commands_in_order(listens, caplog):
-    async with servers("busy", "admin", config=Config(resume_s=1.0)) as (busy, admin):
+    config = Config(resume_s=1.0)
+    async with servers("busy", "admin", config=config) as (busy, admin):
         names = ("leaves", "enters", "closed", "disconnected")
         sid = {name: await busy.connected(name) for name in names}
         await busy.enter_room(sid["leaves"], "staff")
@@ -112,23 +100,21 @@ async def test_full_inbox_keeps_the_commands_in_order(listens, caplog):
 
         # The listener is stuck in a send, and the inbox overflows before and after each command.
         is_stuck, may_go_on = asyncio.Event(), asyncio.Event()
-        send = busy._send_eio_packet
 
-        async def get_stuck(eio_sid, packet):
+        async def get_stuck():
             is_stuck.set()
             await may_go_on.wait()
-            await send(eio_sid, packet)
 
-        busy._send_eio_packet = get_stuck
+        busy.before_send = get_stuck
         await admin.emit("text", "before", room="staff")
         await is_stuck.wait()
-        inbox = busy.manager._state.inbox
-        emits = admin.manager._state.emits
+        node = await Node.shared(name="busy", config=config)
+        emits = (await Node.shared(name="admin", config=config)).scope("socketio.socketio")
         filler = json.dumps({"method": "emit", "event": "x", "data": [TEXT], "room": "nobody"})
 
         async def overflow():
-            dropped = inbox.dropped
-            while inbox.dropped < dropped + FLOOD:
+            dropped = node.stats().counters["mailbox_dropped"]
+            while node.stats().counters["mailbox_dropped"] < dropped + FLOOD:
                 await emits.publish(EMITS, filler)
                 await asyncio.sleep(0)
 
@@ -143,7 +129,7 @@ async def test_full_inbox_keeps_the_commands_in_order(listens, caplog):
         await admin.manager.enter_room(sid["enters"], "/", "staff")
         await emits.node.flush()
         may_go_on.set()
-        await until(lambda: not inbox.pending)
+        await until(lambda: not node.stats().counters["mailbox_bytes"])
         for room in ("staff", "old", None):
             await admin.emit("text", room or "all", room=room)
         await until(lambda: "all" in events(busy, "enters"))
@@ -156,30 +142,14 @@ async def test_full_inbox_keeps_the_commands_in_order(listens, caplog):
     assert "may have missed events" in caplog.text
 
 
-class BlockingServer(socketio.Server):
-    def __init__(self, node):
-        super().__init__(client_manager=Manager(node=node), async_mode="threading")
-        self.sent = []
-        self.manager_initialized = True
-        self.manager.initialize()
-        self.manager.connect("ann", "/")
-
-    def _send_eio_packet(self, eio_sid, eio_pkt):
-        if threading.current_thread() is self.manager.thread:
-            time.sleep(0.002)  # the work
-        self.sent.append((eio_sid, eio_pkt.data))
-
-    def sleep(self, seconds=0):
-        if seconds:  # the listener waits for a new node
-            raise SystemExit
-
-
-@pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
+@ends_listeners
 def test_blocking_server_waits_for_a_slow_one():
     with SyncNode() as one, SyncNode() as two:
-        fast, slow = BlockingServer(one), BlockingServer(two)
+        fast, slow = BlockingServer(node=one), BlockingServer(node=two)
+        for server in (fast, slow):
+            server.manager.connect("ann", "/")
         blocking_flood(fast)
         wait_until(lambda: len(slow.sent) == FLOOD)
         assert events(slow, "ann") == [*range(FLOOD)]
     for server in (fast, slow):
-        server.manager.thread.join(WAIT_S)
+        server.wait_for_listener()

@@ -1,6 +1,8 @@
 """Socket.IO servers in the test's own process."""
 
-from collections.abc import AsyncIterator
+import threading
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from typing import Any
 
@@ -11,19 +13,21 @@ pytest.importorskip("socketio")
 import socketio
 
 from crdtpubsub import BindError, Node
-from crdtpubsub.socketio import AsyncManager
+from crdtpubsub.socketio import AsyncManager, Manager
+from tests.support.nodes import WAIT_S
 
 
 class Server(socketio.AsyncServer):
     """A server whose clients have no sockets: it keeps what they would receive."""
 
-    def __init__(self, name: str, **options: Any) -> None:
-        # Managers with different options have different nodes, as if in different processes.
-        super().__init__(client_manager=AsyncManager(**{"name": name, **options}))
-        self.name = name
+    def __init__(self, **options: Any) -> None:
+        super().__init__(client_manager=AsyncManager(**options))
         self.sent: list[tuple[str, str]] = []
+        self.before_send: Callable[[], Awaitable[object]] | None = None
 
     async def _send_eio_packet(self, eio_sid: str, eio_pkt: Any) -> None:
+        if self.before_send:
+            await self.before_send()
         self.sent.append((eio_sid, eio_pkt.data))
 
     async def connected(self, eio_sid: str, namespace: str = "/") -> str:
@@ -35,14 +39,45 @@ class Server(socketio.AsyncServer):
         return sid
 
 
+class BlockingServer(socketio.Server):
+    """The same for threads. It listens at once, and is slow to send the events of others."""
+
+    def __init__(self, **options: Any) -> None:
+        super().__init__(client_manager=Manager(**options), async_mode="threading")
+        self.sent: list[tuple[str, str]] = []
+        self.manager_initialized = True
+        self.manager.initialize()
+
+    def _send_eio_packet(self, eio_sid: str, eio_pkt: Any) -> None:
+        if threading.current_thread() is self.manager.thread:
+            time.sleep(0.002)  # the work
+        self.sent.append((eio_sid, eio_pkt.data))
+
+    def sleep(self, seconds: float = 0) -> None:
+        if seconds:  # the listener waits for a new node, and would do so for ever
+            raise SystemExit
+
+    def wait_for_listener(self) -> None:
+        """Call this once the node is closed."""
+        self.manager.thread.join(WAIT_S)
+        assert not self.manager.thread.is_alive()
+
+
+ends_listeners = pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
+"""For tests with a `BlockingServer`."""
+
+
 @asynccontextmanager
-async def servers(*names: str, **options: Any) -> AsyncIterator[list[Server]]:
-    made = [Server(name, **options) for name in names]
+async def servers(
+    *names: str, channel: str = "socketio", **node_options: Any
+) -> AsyncIterator[list[Server]]:
+    """Managers with different names have different nodes, as if in different processes."""
+    made = [Server(name=name, channel=channel, **node_options) for name in names]
     try:
         yield made
     finally:
-        for server in made:
+        for name, server in zip(names, made, strict=True):
             if server.manager_initialized:
                 server.manager.thread.cancel()
             with suppress(BindError):
-                await (await Node.shared(**server.manager._options)).close()
+                await (await Node.shared(name=name, **node_options)).close()
