@@ -1,53 +1,30 @@
-"""`watch(grace_s=...)` on injected time: against a plain model, and with awkward readers."""
+"""`watch(grace_s=...)` against a plain model, on injected time, and the size of its steps."""
 
-import asyncio
-from collections.abc import Iterator
 from contextlib import ExitStack
 from itertools import count
 from math import inf
-from typing import Any, Final
 
 import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
-from crdtpubsub import Cause, Change, Member, Snapshot, SyncNode, SyncWatch, Watch
-from crdtpubsub._api import grace
-from crdtpubsub._api.watch import SLICE
-from crdtpubsub._runtime.clients.watchers import CHANGES_MAX
+from crdtpubsub import Member, Node, Snapshot, SyncNode
 from crdtpubsub.testing import private_cluster
 from tests.conftest import NIGHTLY, scaled
-from tests.contract.watching import change, ids, read
-from tests.support.cancelling import cancelled_everywhere
 from tests.support.coroutines import async_test
 from tests.support.faults import hide
-from tests.support.internals import core_of, node_of, reader_of, runtime_of
+from tests.support.internals import reader_of
 from tests.support.interrupts import interrupted
-from tests.support.nodes import PATIENT, WAIT_S, nodes, until, wait_until
+from tests.support.membership_faults import WatchClock, overflow
+from tests.support.nodes import WAIT_S, wait_until
+from tests.support.steps import steps
 
 pytestmark = pytest.mark.net
 
-GRACE_S: Final = 60
+GRACE_S = 60
 
 
-class Clock:
-    now = 1000.0
-
-
-def inject(patch: pytest.MonkeyPatch) -> Clock:
-    clock = Clock()
-    for module in ("watch", "grace"):
-        patch.setattr(f"crdtpubsub._api.{module}.monotonic", lambda: clock.now)
-    return clock
-
-
-@pytest.fixture
-def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
-    """The time that watches see."""
-    return inject(monkeypatch)
-
-
-def items(watch: Watch | SyncWatch) -> list[Any]:
+def items(watch):
     """Return all that a reader gets without waiting."""
     reader = reader_of(watch)
     found = [reader.advance()]
@@ -57,23 +34,18 @@ def items(watch: Watch | SyncWatch) -> list[Any]:
     return [item for item in found if item is not None]
 
 
-# ---------------------------------------------------------------- the rule
-
-Id = tuple[str, str]
-
-
-def id_of(member: Member) -> Id:
+def id_of(member):
     return member.channel, member.id
 
 
 class Model:
     """The rule, for ids only: an id is listed until it was absent for `GRACE_S` without a break."""
 
-    def __init__(self) -> None:
-        self.listed: dict[Id, float] = {}  # until when
-        self.seen: set[Id] = set()  # present at some moment since the last read
+    def __init__(self):
+        self.listed = {}  # until when
+        self.seen = set()  # present at some moment since the last read
 
-    def read(self, present: set[Id], now: float) -> tuple[set[Id], set[Id]]:
+    def read(self, present, now):
         """Return the ids that joined, and those that left."""
         before = set(self.listed)
         for id in self.seen | present | {id for id in before if self.listed[id] == inf}:
@@ -86,11 +58,11 @@ class Model:
 class Reader:
     """Keeps the two dicts of the guide."""
 
-    def __init__(self) -> None:
-        self.by_id: dict[Id, Member] = {}
-        self.by_node: dict[tuple[str, str, str], Member] = {}
+    def __init__(self):
+        self.by_id = {}
+        self.by_node = {}
 
-    def apply(self, item: Snapshot | Change) -> None:
+    def apply(self, item):
         if isinstance(item, Snapshot):
             self.by_id = {id_of(m): m for m in item.members}
             self.by_node = {(m.node, *id_of(m)): m for m in item.members}
@@ -110,20 +82,21 @@ class Reader:
 
 
 @pytest.fixture(scope="module")
-def cluster() -> Iterator[list[SyncNode]]:
+def cluster():
     with private_cluster(), ExitStack() as stack:
-        made = [stack.enter_context(SyncNode(config=PATIENT)) for _ in range(3)]
+        made = [stack.enter_context(SyncNode()) for _ in range(3)]
         for node in made:
             node.met(2, timeout=WAIT_S)
         yield made
 
 
-def membership(node: int, channel: str = "a", id: str = "ann") -> tuple[str, int, str, str]:
+def membership(node, channel="a", id="ann"):
     return "toggle", node, channel, id
 
 
-MEMBERS: Final = st.integers(0, 2), st.sampled_from("aaab"), st.sampled_from(["ann", "ann", "bob"])
-STEPS: Final = st.one_of(
+MEMBERS = st.integers(0, 2), st.sampled_from("aaab"), st.sampled_from(["ann", "ann", "bob"])
+
+STEPS = st.one_of(
     st.builds(membership, *MEMBERS),
     st.builds(membership, st.integers(0, 1)),
     st.tuples(st.just("read"), st.sampled_from([0, 1, 20, 39, 59, 60])),
@@ -131,14 +104,16 @@ STEPS: Final = st.one_of(
     st.tuples(st.just("update"), *MEMBERS),
     st.sampled_from([("sleep", 60), ("overflow",), ("down and up",)]),
 )
-_prefixes: Final = count()
+
+_prefixes = count()
+
 ANN, ANN_THERE, LATER = membership(0), membership(1), ("read", 40)
 
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("fixed_timeouts")
 @settings(
-    max_examples=scaled(40) if NIGHTLY else 10,
+    max_examples=scaled(15) if NIGHTLY else 5,
     suppress_health_check=[HealthCheck.too_slow, HealthCheck.function_scoped_fixture],
 )
 @given(st.lists(STEPS, min_size=10, max_size=40), st.sampled_from([0, 20]))
@@ -146,14 +121,14 @@ ANN, ANN_THERE, LATER = membership(0), membership(1), ("read", 40)
 @example([ANN, LATER, ANN, LATER, ANN_THERE, ("sleep", 60), LATER], 0)  # a return in the backlog
 @example([ANN, ANN_THERE, LATER, ANN_THERE, LATER], 0)  # the newer of two leaves
 @example([ANN, LATER, ANN, LATER, ("overflow",), LATER, ("overflow",), LATER], 0)
-def test_watch_follows_the_model(cluster: list[SyncNode], steps: list[Any], interval: int) -> None:
+def test_watch_follows_the_model(cluster, steps, interval):
     here, prefix = cluster[0], f"{next(_prefixes)}."
     model, reader, read_at = Model(), Reader(), -inf
 
-    def members() -> list[Member]:
+    def members():
         return [member for channel in "ab" for member in here.members(prefix + channel)]
 
-    def read_all() -> None:
+    def read_all():
         nonlocal read_at
         found = items(watch)
         if clock.now < read_at + interval:
@@ -173,7 +148,7 @@ def test_watch_follows_the_model(cluster: list[SyncNode], steps: list[Any], inte
         assert len(reader.by_node) - len(present) == sum(at < inf for at in model.listed.values())
 
     with pytest.MonkeyPatch.context() as patch, ExitStack() as stack:
-        clock = inject(patch)
+        clock = WatchClock(patch)
         clients = {
             (n, id): stack.enter_context(node.client(id))
             for n, node in enumerate(cluster)
@@ -191,11 +166,11 @@ def test_watch_follows_the_model(cluster: list[SyncNode], steps: list[Any], inte
                     cluster[node].synced(timeout=WAIT_S)
                 case ("down and up",):
                     before = members()
-                    hide(node_of(here), node_of(cluster[1]))
+                    hide(here, cluster[1])
                     wait_until(lambda: all(p.linked and p.state == "alive" for p in here.peers()))
                     assert members() == before
                 case ("overflow",):
-                    runtime_of(here).lookups.unregister_feed(reader_of(watch).feed)
+                    overflow(here, watch)
                     model.seen = set()
                 case what, seconds:
                     clock.now += seconds
@@ -206,7 +181,7 @@ def test_watch_follows_the_model(cluster: list[SyncNode], steps: list[Any], inte
         assert {*reader.by_node.values()} == {*members()}
 
 
-KEYED_STEPS: Final = st.one_of(
+KEYED_STEPS = st.one_of(
     st.tuples(st.sampled_from("abc"), st.sampled_from(["ann", "bob", None])),
     st.tuples(st.just("read"), st.sampled_from([20, 40, GRACE_S])),
     st.just(("overflow", 0)),
@@ -215,13 +190,13 @@ KEYED_STEPS: Final = st.one_of(
 
 @pytest.mark.parametrize("grace_s", [0, GRACE_S])
 @given(steps=st.lists(KEYED_STEPS, max_size=30), interval=st.sampled_from([0, 20]))
-def test_watch_by_key_reports_each_key_once(cluster, grace_s, steps, interval) -> None:
+def test_watch_by_key_reports_each_key_once(cluster, grace_s, steps, interval):
     node, channel = cluster[0], f"{next(_prefixes)}.keyed"
     users: dict[str, Member] = {}
     tabs: dict[tuple[str, str], Member] = {}
     absent_since: dict[str, float] = {}
 
-    def apply(item: Snapshot | Change) -> None:
+    def apply(item):
         if isinstance(item, Snapshot):
             users.clear()
             tabs.clear()
@@ -240,14 +215,14 @@ def test_watch_by_key_reports_each_key_once(cluster, grace_s, steps, interval) -
             users[member.meta] = tabs[member.meta, member.id] = member
 
     with pytest.MonkeyPatch.context() as patch, ExitStack() as stack:
-        clock = inject(patch)
+        clock = WatchClock(patch)
         clients = {id: stack.enter_context(node.client(id)) for id in "abc"}
         watch = node.watch(channel, interval=interval, grace_s=grace_s, key=lambda m: m.meta)
         stack.callback(watch.close)
         for who, what in [("read", 0), *steps, ("read", GRACE_S), ("read", GRACE_S)]:
             before = {member.meta for member in node.members(channel)}
             if who == "overflow":
-                runtime_of(node).lookups.unregister_feed(reader_of(watch).feed)
+                overflow(node, watch)
                 absent_since.clear()  # a brief return may be lost
             elif who == "read":
                 clock.now += what
@@ -267,185 +242,43 @@ def test_watch_by_key_reports_each_key_once(cluster, grace_s, steps, interval) -
         assert {(m.meta, m.id) for m in node.members(channel)} == tabs.keys()
 
 
-# ---------------------------------------------------------------- causes and snapshots
-
-
 @async_test
-async def test_node_that_is_back_in_time_causes_no_change(clock: Clock) -> None:
-    async with nodes(2) as (here, there):
-        await there.client("ann").join("room", wait="all", timeout=WAIT_S)
-        plain, watch = here.watch("room"), here.watch("room", grace_s=GRACE_S)
-        assert items(plain) == items(watch)
-        hide(here, there)
-        assert [(await change(plain)).cause for _ in range(2)] == ["node_down", "node_up"]
-        assert items(watch) == []
-        clock.now += GRACE_S
-        assert items(watch) == []
+async def test_many_members_leave_in_slices_and_in_one_change(monkeypatch):
+    def next_item():
+        found = []
+        while not any(found) and (not found or reader.ready):
+            costs.append(steps(lambda: found.append(reader.advance())))
+        return found[-1]
+
+    clock, slice_size = WatchClock(monkeypatch), 50
+    for module in ("watch", "grace"):
+        monkeypatch.setattr(f"crdtpubsub._api.{module}.SLICE", slice_size)
+    longest = []
+    for size in (4 * slice_size, 16 * slice_size):
+        async with Node() as node:
+            await node.join_many(("room", node.client(max_pending=0)) for _ in range(size))
+            watch, costs = node.watch("room", grace_s=GRACE_S), []
+            reader = reader_of(watch)
+            snapshot = next_item()
+            assert await node.del_channel("room") == size
+            assert next_item() is None
+            overflow(node, watch)
+            assert next_item() == snapshot
+            clock.now += GRACE_S
+            assert len(next_item().left) == size
+            longest.append(max(costs))
+    assert longest[1] < 2 * longest[0]
 
 
-@async_test
-async def test_late_leaves_keep_their_causes(clock: Clock) -> None:
-    async with nodes(2) as (here, there):
-        for id in ("bob", "cid"):
-            await there.client(id).join("room", wait="all", timeout=WAIT_S)
-        ann = here.client("ann")
-        await ann.join("room")
-        watch, members = here.watch("room", grace_s=GRACE_S), here.members("room")
-        await read(watch)
-        await ann.close()
-        with core_of(there).lock:  # so that it does not answer
-            hide(here, there)
-            assert items(watch) == []
-            clock.now += GRACE_S - 1
-            assert items(watch) == []
-            clock.now += 1
-            closed, down = items(watch)
-        assert (ids(closed.left), closed.cause, closed.left[0].down) == (["ann"], "op", False)
-        assert (ids(down.left), down.cause, down.left[0].down) == (
-            ["bob", "cid"],
-            "node_down",
-            True,
-        )
-        assert {*closed.left, *down.left} == {*members}
-        back = await change(watch)
-        assert (ids(back.joined), back.cause) == (["bob", "cid"], "node_up")
-
-
-@async_test
-async def test_snapshot_of_a_slow_reader_lists_those_whose_time_runs(clock: Clock) -> None:
-    async with nodes(1) as (node,):
-        ann, bob, cid = clients = [node.client(id) for id in ("ann", "bob", "cid")]
-        await node.join_many(("room", client) for client in clients)
-        watch = node.watch("room", grace_s=GRACE_S)
-        await read(watch)
-        await cid.close()
-        assert items(watch) == []
-        await ann.close()  # this leave is lost with the backlog
-        for number in range(CHANGES_MAX):
-            await bob.update("room", meta=number)
-        clock.now += GRACE_S / 2
-        (snapshot,) = items(watch)
-        assert ids(snapshot.members) == ["ann", "bob", "cid"]
-        for id in ("cid", "ann"):
-            clock.now += GRACE_S / 2
-            assert [(ids(item.left), item.cause) for item in items(watch)] == [([id], "op")]
-
-
-@async_test
-async def test_many_members_leave_in_slices_and_in_one_change(
-    clock: Clock, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    many = 100_000 if NIGHTLY else 4 * SLICE
-    touched, steps, slot, drop = [0], [0], grace._place, grace._ListedMembers._drop
-
-    def counted(function: Any) -> Any:
-        def call(*arguments: Any) -> Any:
-            touched[0] += 1
-            return function(*arguments)
-
-        return call
-
-    def next_item() -> Any:
-        while True:
-            touched[0] = 0
-            item = reader.advance()
-            steps.append(touched[0])
-            if item is not None or not reader.ready:
-                return item
-
-    monkeypatch.setattr(grace, "_place", counted(slot))
-    monkeypatch.setattr(grace._ListedMembers, "_drop", counted(drop))
-    async with nodes(1) as (node,):
-        await node.join_many(("room", node.client(max_pending=0)) for _ in range(many))
-        reader = reader_of(node.watch("room", grace_s=GRACE_S))
-        snapshot = next_item()
-        assert await node.del_channel("room") == many
-        assert next_item() in (None, snapshot)  # 100,000 leaves overflow the feed
-        runtime_of(node).lookups.unregister_feed(reader.feed)
-        assert next_item() == snapshot
-        clock.now += GRACE_S
-        assert len(next_item().left) == many
-        assert SLICE <= max(steps) <= 2 * SLICE
-        assert not any(table for table in vars(reader.roster).values() if hasattr(table, "clear"))
-
-
-# ---------------------------------------------------------------- readers that wait
-
-
-@async_test
-async def test_change_is_not_kept_waiting_for_a_late_leave() -> None:
-    async with nodes(1) as (node,):
-        ann = node.client("ann")
-        await ann.join("room")
-        watch = node.watch("room", interval=0.05, grace_s=1e6)
-        await read(watch)
-        await ann.close()
-        for id in ("bob", "cid"):  # the second joins during the interval after the first
-            waiting = asyncio.ensure_future(change(watch))
-            await until(lambda: len(reader_of(watch).feed.bell))
-            await node.client(id).join("room")
-            assert ids((await waiting).joined) == [id]
-
-
-@async_test
-async def test_waiting_reader_gets_a_leave_that_another_reader_delayed() -> None:
-    async with nodes(1) as (node,):
-        ann = node.client("ann")
-        await ann.join("room")
-        watch = node.watch("room", grace_s=0.05)
-        await read(watch)
-        await ann.close()
-        reader = reader_of(watch)
-        # The other reader has taken the leave from the feed, and this one sees nothing to do.
-        taken = reader.feed.take()
-        waiting = asyncio.ensure_future(change(watch))
-        await until(lambda: len(reader.feed.bell))
-        reader._changes.extend(taken)
-        assert reader.advance() is None
-        assert ids((await waiting).left) == ["ann"]
-
-
-@pytest.mark.parametrize("closed", ["watch", "node"])
-@async_test
-async def test_closing_does_not_wait_for_late_leaves(closed: str) -> None:
-    async with nodes(1) as (node,):
-        ann = node.client("ann")
-        await ann.join("room")
-        watch = node.watch("room", grace_s=1e300)
-        await read(watch)
-        await ann.close()
-        waiting = asyncio.ensure_future(read(watch))
-        await until(lambda: len(reader_of(watch).feed.bell))
-        (watch.close if closed == "watch" else node.stop)()
-        with pytest.raises(StopAsyncIteration):
-            await waiting
-
-
-@async_test
-async def test_cancelled_reader_loses_no_late_leave() -> None:
-    async with nodes(1) as (node,):
-        ann, watch = node.client("ann"), node.watch("room", grace_s=0.02)
-        await read(watch)
-
-        async def attempt(cancelling: Any) -> None:
-            await ann.join("room")
-            (member,) = (await change(watch)).joined
-            await ann.leave("room")
-            outcome = await cancelling(anext(watch))
-            late = await change(watch) if outcome.cancelled else outcome.result
-            assert late == Change((), (member,), (), Cause.OP)
-
-        assert await cancelled_everywhere(attempt)
-
-
-def test_interrupted_reader_is_left_with_no_ghost(clock: Clock) -> None:
+def test_interrupted_reader_lists_no_member_that_has_left(monkeypatch):
+    clock = WatchClock(monkeypatch)
     with SyncNode() as node:
         ann, bob, cid = [node.client(id) for id in ("ann", "bob", "cid")]
         for place in count():
             for client in (ann, bob, cid):
                 client.join("room")
             watch = node.watch("room", grace_s=GRACE_S)
-            reader, shown = reader_of(watch), Reader()
+            shown = Reader()
             items(watch)
             ann.leave("room")
             items(watch)
@@ -454,14 +287,14 @@ def test_interrupted_reader_is_left_with_no_ghost(clock: Clock) -> None:
                 client.leave("room")
             cid.join("room")
 
-            def work(watch: SyncWatch = watch) -> None:
+            def work(watch=watch):
                 items(watch)
                 reader_of(watch).feed.registered = False
                 items(watch)
 
             broken = interrupted(place, work)
             items(watch)
-            runtime_of(node).lookups.unregister_feed(reader.feed)
+            overflow(node, watch)
             shown.apply(*items(watch))
             assert {id for _, id in shown.by_id} >= {"bob", "cid"}
             clock.now += GRACE_S

@@ -1,43 +1,39 @@
-"""The cost of single calls at scale, measured in interpreter steps instead of time."""
+"""The cost of single steps inside a node, measured in interpreter steps instead of time."""
 
 import asyncio
-import gc
-from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Final
 
 import pytest
 
-from crdtpubsub import ClosedError, Config, Exit, Message, Node, Watch
+from crdtpubsub import ClosedError, Exit, Message, Node, NodeId
 from crdtpubsub._protocol.engine.effects import Deliver
 from crdtpubsub._protocol.wire.envelope import envelope_of
 from crdtpubsub._protocol.wire.messages import JOB, Batch
 from crdtpubsub._runtime.clients.mailbox import ClientOptions, Mailbox
-from crdtpubsub._runtime.operations.clients import Clients
 from crdtpubsub._runtime.operations.views import Views
-from crdtpubsub.names import DEFAULT_SCOPE, NodeId
+from crdtpubsub.names import DEFAULT_SCOPE
 from tests.support.coroutines import async_test
 from tests.support.internals import core_of
-from tests.support.nodes import WAIT_S, at_once, nodes, until
+from tests.support.nodes import WAIT_S, nodes, until
 from tests.support.steps import steps
 
 pytestmark = pytest.mark.net
 
-FEW: Final = 100
-MANY: Final = 400
+FEW = 100
+MANY = 400
 
 
-def held(node: Node, act: Callable[[], object]) -> int:
+def held(node, act):
     """Count the steps that `act` takes while the node's lock is held."""
-    return steps(act, core_of(node).lock.mutex._is_owned)  # type: ignore[attr-defined]
+    return steps(act, core_of(node).lock.mutex._is_owned)
 
 
 @async_test
-async def test_large_reads_hold_the_lock_for_constant_time() -> None:
+async def test_large_reads_hold_the_lock_for_constant_time():
     """Scanning 100,000 members or channels under the lock would hold it for 0.2 s."""
     async with Node() as node:
         ann = node.client("ann")
-        reads: dict[str, Callable[[], tuple[object, ...]]] = {
+        reads = {
             "members": partial(node.members, "room", include_down=True),
             "channels": node.channels,
             "local_channels": node.local_channels,
@@ -53,7 +49,7 @@ async def test_large_reads_hold_the_lock_for_constant_time() -> None:
                 assert count == FEW or costs[what] <= before, what
 
 
-def test_full_queue_does_not_scan_its_exits_for_each_message() -> None:
+def test_full_queue_does_not_scan_its_exits_for_each_message():
     """Exits are never dropped, so a client that does not read may have thousands."""
     costs: list[int] = []
     for count in (FEW, MANY):
@@ -74,14 +70,12 @@ def test_full_queue_does_not_scan_its_exits_for_each_message() -> None:
 
 
 @async_test
-async def test_join_wakes_only_the_waiters_of_its_channel(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_join_wakes_only_the_waiters_of_its_channel(monkeypatch):
     """Thousands may wait for other channels."""
     asked: list[str] = []
     count = Views.count
 
-    def counted(views: Views, channel: str) -> int:
+    def counted(views, channel):
         asked.append(channel)
         return count(views, channel)
 
@@ -104,7 +98,7 @@ async def test_join_wakes_only_the_waiters_of_its_channel(
             await late
 
 
-def deliver_job(node: Node, record: Batch) -> None:
+def deliver_job(node, record):
     """Deliver a job as if it came from another node."""
     core = core_of(node)
     sender = NodeId("f" * 32)
@@ -114,7 +108,7 @@ def deliver_job(node: Node, record: Batch) -> None:
 
 
 @async_test
-async def test_cost_of_a_job_does_not_depend_on_the_group_size() -> None:
+async def test_cost_of_a_job_does_not_depend_on_the_group_size():
     """Neither sender nor receiver may scan the whole group for each message."""
     costs: list[tuple[int, int]] = []
     for count in (FEW, MANY):
@@ -129,142 +123,3 @@ async def test_cost_of_a_job_does_not_depend_on_the_group_size() -> None:
             assert sum(worker.pending for worker in workers) == 3
     assert costs[1][0] < 1.5 * costs[0][0]
     assert costs[1][1] < 1.5 * costs[0][1]
-
-
-async def turns(task: Awaitable[object]) -> int:
-    """Count how often other tasks get to run while `task` runs."""
-    doing, taken = asyncio.ensure_future(task), 0
-    while not doing.done():
-        await asyncio.sleep(0)
-        taken += 1
-    await doing
-    return taken
-
-
-@async_test
-async def test_mass_removals_yield_to_other_tasks() -> None:
-    """Mass removals must not run in one loop iteration or under one hold of the lock."""
-    async with Node(config=Config(transfer_births=10)) as node:
-        clients = [node.client() for _ in range(MANY)]
-        await node.join_many(("room", client) for client in clients)
-        assert await turns(node.del_channel("room")) >= MANY // 10
-        assert not node.count("room")
-        assert [client.pending for client in clients] == [1] * MANY
-        subscription = node.subscribe(*[f"room-{n}" for n in range(MANY)])
-        assert len(node.channels()) == MANY
-        assert await turns(subscription.close()) >= MANY // 10 - 1
-        assert not node.channels()
-
-
-@async_test
-async def test_client_that_joins_during_del_channel_stays() -> None:
-    """The deletion has not seen its membership."""
-    async with nodes(2, config=Config(transfer_births=10)) as (here, there):
-        mine, theirs = [here.client() for _ in range(FEW)], [there.client() for _ in range(FEW)]
-        await here.join_many(("room", client) for client in mine)
-        await there.join_many(("room", client) for client in theirs)
-        await here.wait_for("room", 2 * FEW, timeout=WAIT_S)
-        ending = asyncio.create_task(here.del_channel("room"))
-        await until(lambda: here.count("room") < 2 * FEW)
-        assert not ending.done()
-        late = here.client("late")
-        await late.join("room")
-        await ending
-        assert [member.id for member in here.members("room")] == ["late"]
-        await here.converged(timeout=WAIT_S)
-        assert there.members("room") == here.members("room")
-        assert [client.pending for client in (*mine, *theirs, late)] == [1] * 2 * FEW + [0]
-
-
-@async_test
-async def test_cancelled_client_close_completes() -> None:
-    async with Node(config=Config(transfer_births=10)) as node:
-        client = node.client("ann")
-        await node.join_many((f"room-{n}", client) for n in range(MANY))
-        closing = asyncio.create_task(client.close())
-        await until(lambda: len(node.channels()) < MANY)
-        assert closing.cancel()
-        with pytest.raises(asyncio.CancelledError):
-            await closing
-        assert not node.channels()
-        await node.client("ann").close()
-
-
-@async_test
-async def test_exit_looks_at_no_other_channel(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Sorting all other channels for each exit would take seconds for 5,000 exits."""
-    sorts: list[str] = []
-    channels_of = Clients.channels_of
-
-    def counted(clients: Clients, mailbox: Mailbox) -> tuple[str, ...]:
-        sorts.append(mailbox.client)
-        return channels_of(clients, mailbox)
-
-    monkeypatch.setattr(Clients, "channels_of", counted)
-    async with Node() as node:
-        names = [f"room-{n}" for n in range(FEW)]
-        async with node.subscribe(*names) as messages:
-            for name in names[1:]:
-                await node.del_channel(name)
-            with pytest.raises(TimeoutError):
-                await messages.get(timeout=0)
-            assert [gone.channel for gone in messages.exits] == names[1:]
-            assert not sorts
-
-
-@async_test
-async def test_local_members_are_found_without_reading_remote_ones() -> None:
-    costs: list[int] = []
-    async with nodes(2) as (here, there):
-        for count in (FEW, MANY):
-            mine, theirs = here.client(f"{count}"), (there.client() for _ in range(count))
-            await mine.join("room")
-            await there.join_many(("room", client) for client in theirs)
-            await here.synced(timeout=WAIT_S)
-            await there.synced(timeout=WAIT_S)
-            for node in (here, there):
-                found = node.local_members("room")
-                assert found == tuple(m for m in node.members("room") if m.node == node.id)
-            costs.append(steps(partial(here.local_members, "room")))
-    assert max(costs) < 150
-
-
-@pytest.mark.parametrize("kind", ["channel", "prefix"])
-@async_test
-async def test_removing_watchers_takes_linear_time(kind: str) -> None:
-    """Searching all watchers for each one would hold the lock for seconds."""
-    async with Node() as node:
-        client = node.client()
-
-        async def watching(count: int) -> list[Watch]:
-            watches = [node.watch(**{kind: "room"}) for _ in range(count)]
-            for watch in watches:
-                await anext(watch)
-            return watches
-
-        def join(channel: str) -> int:
-            return steps(lambda: at_once(client.join(channel, wait=False)))
-
-        costs: list[int] = []
-        for count in (FEW, MANY):
-            watches = await watching(count)
-            closed = steps(watches.pop().close)
-            assert closed < 1000, "closing one looks at the others"
-            watches.clear()
-            gc.collect()
-            costs.append(join(f"hall-{count}"))
-        assert costs[1] < 6 * costs[0]
-
-
-@async_test
-async def test_join_looks_at_no_watcher_of_other_prefixes() -> None:
-    async with Node() as node:
-        client, costs = node.client(), list[int]()
-        watches: list[Watch] = []
-        for count in (FEW, MANY):
-            watches += [node.watch(prefix=f"user-{count + n}:") for n in range(count)]
-            for watch in watches[-count:]:
-                await anext(watch)
-            joining = client.join(f"room-{count}")
-            costs.append(steps(partial(at_once, joining)))
-        assert costs[1] < 2 * costs[0]

@@ -19,7 +19,7 @@ from crdtpubsub import (
     NotSeenError,
     Snapshot,
 )
-from tests.contract.setups import SETUPS, also_on
+from tests.contract.setups import BROKERS, SETUPS, also_on, not_on
 from tests.contract.watching import ids, read
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, exits, joined, message, until, until_raises
@@ -28,12 +28,15 @@ pytestmark = [pytest.mark.net, also_on(*SETUPS)]
 
 REMOVED = Exit("room", "removed")
 
+one_node = not_on("local", *BROKERS, reason="a single node uses no transport")
+
 
 async def data(reader, count):
     return [(await message(reader)).data for _ in range(count)]
 
 
 # A02 and A06 of Phoenix.PubSub
+@one_node
 @async_test
 async def test_local_join_and_leave_are_visible_on_return(setup):
     async with setup.scopes(1) as [here]:
@@ -66,6 +69,7 @@ async def test_join_and_leave_reach_a_peer(setup):
         assert ann.pending == 0, "a client that leaves by itself gets no exit"
 
 
+@one_node
 @async_test
 async def test_declared_channels_are_listed_by_prefix(setup):
     async with setup.scopes(1) as [here]:
@@ -233,6 +237,7 @@ async def test_subscription_ends_with_its_last_membership(setup):
             await messages.get()
 
 
+@one_node
 @async_test
 async def test_client_and_subscription_close_at_the_end_of_their_block(setup):
     async with setup.scopes(1) as [here]:

@@ -5,13 +5,15 @@ import time
 import pytest
 
 from crdtpubsub import Address, ClosedError, ConfigError, Exit, Member, NodeId, Outcome, Receipt
-from tests.contract.setups import SETUPS, also_on
+from tests.contract.setups import BROKERS, SETUPS, also_on, not_on
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, exits, joined, message, nothing_before, until
 
 pytestmark = [pytest.mark.net, also_on(*SETUPS)]
 
 REMOVED = Exit("room", "removed")
+
+one_node = not_on("local", *BROKERS, reason="a single node uses no transport")
 
 
 async def data(reader, count):
@@ -169,6 +171,7 @@ async def test_pattern_receives_the_channels_that_match(setup):
 @pytest.mark.parametrize(
     ("overflow", "kept"), [("drop_oldest", [7, 8, 9]), ("drop_newest", [0, 1, 2])]
 )
+@one_node
 @async_test
 async def test_full_queue_drops_by_its_policy(setup, overflow, kept):
     async with setup.scopes(1) as [here]:
@@ -201,6 +204,7 @@ async def test_overflow_close_ends_all_memberships(setup):
         assert here.stats().counters["mailbox_dropped"] == 1
 
 
+@one_node
 @async_test
 async def test_client_without_a_queue_gets_exits(setup):
     async with setup.scopes(1) as [here]:
@@ -211,6 +215,7 @@ async def test_client_without_a_queue_gets_exits(setup):
         assert await exits(tab) == REMOVED
 
 
+@one_node
 @async_test
 async def test_reads_and_waits_time_out(setup):
     async with setup.scopes(1) as [here], await here.subscribe("room") as messages:

@@ -1,1 +1,0 @@
-"""A cluster detects failed nodes and links, and heals."""

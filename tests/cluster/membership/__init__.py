@@ -1,1 +1,0 @@
-"""All nodes list the same members, and removals keep their place among the messages."""
