@@ -7,8 +7,8 @@ from crdtpubsub._api.for_integrations import gap_of
 from crdtpubsub._protocol.engine.effects import GapCause
 from crdtpubsub._runtime.clients.gap_mark import MERGED_CHANNELS_MAX, OVERFLOW_GAP, GapMark
 from crdtpubsub._runtime.clients.mailbox import GAPS_MAX, Mailbox
-from tests.integrations.gaps import signal_gap
 from tests.support.coroutines import async_test
+from tests.support.delivery_faults import signal_pause_gap
 from tests.support.internals import mailbox_of
 from tests.support.nodes import nodes
 
@@ -72,7 +72,7 @@ async def test_overflow_after_another_gap_has_its_own_cause(overflow, is_read):
         )
         mailbox = mailbox_of(client)
         await client.join("room")
-        signal_gap(node)
+        signal_pause_gap(node)
         if is_read:
             assert mailbox.take() is None
             assert gaps == [PAUSE]

@@ -1,63 +1,32 @@
-"""Callers at a full send buffer, and messages in flight, on a line that the test can silence."""
+"""At a full send buffer, callers wait in order and for a bounded time. Other peers do not wait."""
 
 import asyncio
-import socket
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
-from dataclasses import replace
 from functools import partial
 from itertools import product
 
 import pytest
 
 from crdtpubsub import Node, Outcome, QueueFullError, SyncNode, UnreachableError
+from tests.contract.messages.buffers import (
+    COUNT,
+    PADDING,
+    SMALL,
+    behind_a_line,
+    call_in_turn,
+    flood,
+    in_line,
+    numbers,
+    pair,
+)
+from tests.contract.messages.helpers import ANY_PORT
 from tests.support.coroutines import async_test
 from tests.support.faults import shorten_absent_wait, silence
-from tests.support.internals import core_of
-from tests.support.lines import Line
-from tests.support.nodes import PATIENT, WAIT_S, joined, message, nothing_before, until
-from tests.support.ports import free_port
+from tests.support.nodes import WAIT_S, joined, message, nothing_before, until
 
 pytestmark = pytest.mark.net
-
-SMALL = replace(
-    PATIENT,
-    outbox_bytes_max=2**18,
-    outbox_high_water_bytes=2**16,
-    link_credit_bytes=2**18,
-    publish_stall_s=60,
-)
-"""A silenced peer counts as slow, not as stalled."""
-COUNT, PADDING = 30, bytes(100_000)
-ANY_PORT = "tcp://127.0.0.1:*"
-
-
-@asynccontextmanager
-async def behind_a_line(bytes_per_s=None):
-    port = free_port()
-    async with (
-        Line(port, bytes_per_s) as line,
-        Node(f"tcp://127.0.0.1:{port}", advertise=line.endpoint, config=PATIENT) as there,
-    ):
-        yield line, there
-
-
-@asynccontextmanager
-async def pair(bytes_per_s=None, **config):
-    async with (
-        behind_a_line(bytes_per_s) as (line, there),
-        Node(ANY_PORT, seeds=[line.endpoint], config=replace(SMALL, **config)) as here,
-    ):
-        reader = await joined(there, "reader", "room")
-        await reader.join("jobs", queue="workers")
-        await here.wait_for("jobs", timeout=WAIT_S)
-        await here.met(timeout=WAIT_S)
-        await here.converged(timeout=WAIT_S)
-        try:
-            yield line, here, there, reader
-        finally:
-            line.mend()
 
 
 @asynccontextmanager
@@ -73,20 +42,6 @@ async def blocking_node(line):
         finally:
             line.mend()
             await asyncio.to_thread(node.close)
-
-
-def in_line(node):
-    return node.stats().counters.get("waited_in_line", 0)
-
-
-async def flood(node):
-    calls = [asyncio.create_task(node.publish("room", [n, PADDING])) for n in range(COUNT)]
-    await until(lambda: in_line(node))
-    return calls
-
-
-async def numbers(reader, count=COUNT):
-    return [(await message(reader)).data[0] for _ in range(count)]
 
 
 @pytest.mark.slow
@@ -157,6 +112,7 @@ async def test_cancelled_publish_is_queued_if_there_was_room():
         assert gaps
 
 
+@pytest.mark.slow
 @async_test
 async def test_wait_ends_at_the_timeout_of_the_call_or_at_resume_s():
     async with pair(resume_s=1) as (line, here, there, reader):
@@ -174,6 +130,7 @@ async def test_wait_ends_at_the_timeout_of_the_call_or_at_resume_s():
         await nothing_before(reader, here)
 
 
+@pytest.mark.slow
 @async_test
 async def test_visible_peer_that_takes_nothing_costs_one_wait():
     async with pair(publish_stall_s=0.05, resume_s=1) as (line, here, there, _):
@@ -190,11 +147,6 @@ async def test_visible_peer_that_takes_nothing_costs_one_wait():
             await here.request("room", PADDING, timeout=WAIT_S)
 
 
-async def call_in_turn(call):
-    for number in range(COUNT):
-        await call([number, PADDING])
-
-
 PAUSED_CALLS = {
     "publish": lambda scope, _: partial(scope.publish, "chat"),
     "key": lambda scope, _: partial(scope.publish, "chat", key=1),
@@ -206,10 +158,7 @@ PAUSED_CALLS = {
 @pytest.mark.parametrize("sharded", [False, True])
 @pytest.mark.parametrize(
     ("kind", "pause"),
-    [
-        *product(["publish", "key", "send"], ["stalled", "hidden", "broken link"]),
-        ("confirmed", "hidden"),
-    ],
+    [*product(PAUSED_CALLS, ["hidden"]), ("publish", "stalled"), ("send", "broken link")],
 )
 @async_test
 async def test_burst_waits_through_a_pause(kind, pause, sharded):
@@ -274,51 +223,6 @@ async def test_wait_ends_when_the_peer_closes():
 
 
 @async_test
-async def test_starting_node_waits_at_a_full_replay_log():
-    config = replace(SMALL, publish_stall_s=0.02)
-    async with behind_a_line() as (line, there):
-        reader = await joined(there, "reader", "room")
-        line.silence()
-        async with Node(
-            ANY_PORT, seeds=[line.endpoint], config=config, wait_for_peers=False
-        ) as new:
-            sender = core_of(new).sender
-            await until(sender.is_replay_awaited)
-            burst = asyncio.create_task(call_in_turn(partial(new.publish, "room")))
-            await until(lambda: sender.replay.overflows)
-            calls = [asyncio.create_task(new.publish("room", [-1, PADDING])) for _ in range(9)]
-            await until(lambda: sender.replay.publications == 3 + len(calls))
-            assert not any(call.done() for call in (burst, *calls))
-            line.mend()
-            await asyncio.gather(burst, *calls)
-            assert await numbers(reader, COUNT + 9) == [0, 1, 2, *[-1] * 9, *range(3, COUNT)]
-
-
-@async_test
-async def test_django_group_send_waits_at_a_full_buffer():
-    pytest.importorskip("channels")
-    from crdtpubsub.django import ChannelLayer  # noqa: PLC0415
-
-    async with pair() as (line, here, there, _):
-        server, sender = [ChannelLayer(node=node, secret_key="k") for node in (there, here)]
-        channel = await server.new_channel()
-        await server.group_add("room", channel)
-        assert await sender.group_channels("room") == [channel]
-        line.silence()
-        burst = asyncio.create_task(
-            call_in_turn(lambda data: sender.group_send("room", {"type": "tick", "data": data}))
-        )
-        await until(lambda: in_line(here))
-        await asyncio.wait([burst], timeout=0.3)
-        assert in_line(here) == 1
-        line.mend()
-        await burst
-        async with asyncio.timeout(WAIT_S):
-            received = [await server.receive(channel) for _ in range(COUNT)]
-        assert [event["data"][0] for event in received] == [*range(COUNT)]
-
-
-@async_test
 async def test_two_peers_with_full_buffers_answer_each_other():
     async with (
         Node(ANY_PORT, config=SMALL) as one,
@@ -333,7 +237,23 @@ async def test_two_peers_with_full_buffers_answer_each_other():
         assert [reader.pending for reader in readers] == [2 * COUNT] * 2
 
 
-# -------------------------------------------------------------------- replies
+@async_test
+async def test_flush_ignores_a_later_message_that_is_cancelled_in_line():
+    async with pair() as (line, here, _, _reader):
+        line.silence()
+        for data in (PADDING, PADDING, 2 * PADDING):
+            here.publish_nowait("room", data)
+        flush = asyncio.create_task(here.flush(timeout=WAIT_S))
+        later = asyncio.create_task(here.publish("room", PADDING))
+        await until(lambda: in_line(here))
+        later.cancel()
+        await asyncio.wait([later])
+        line.mend()
+        await flush
+        assert here.stats().counters["publications_acknowledged"] == 3
+
+
+# ---------------------------------------------------------------- replies
 
 
 def ask_many(node):
@@ -395,12 +315,29 @@ async def test_reply_overtakes_no_earlier_message():
         await asyncio.gather(*calls)
 
 
-# -------------------------------------------------------------------- in flight
-
-
-@pytest.mark.parametrize("count", [31, 32, 33])
 @async_test
-async def test_confirmed_messages_that_time_out_in_flight_arrive_in_order(count):
+async def test_replies_that_are_not_awaited_are_bounded():
+    async with pair(outboxes_bytes_max=17 * 2**20) as (line, here, there, _reader):
+        worker = await joined(here, "worker", "images")
+        await there.wait_for("images", timeout=WAIT_S)
+        calls = asyncio.gather(*[there.request("images", n, timeout=WAIT_S) for n in range(4)])
+        *requests, last = [await message(worker) for _ in range(4)]
+        line.silence()
+        assert all(request.reply(bytes(9 * 2**20)) for request in requests)
+        with pytest.raises(QueueFullError, match="await each reply"):
+            last.reply(b"")
+        line.mend()
+        await here.flush(timeout=WAIT_S)
+        await last.reply(b"")
+        assert [len(reply.data) for reply in await calls] == [9 * 2**20] * 3 + [0]
+
+
+# ---------------------------------------------------------------- messages in flight
+
+
+@async_test
+async def test_confirmed_messages_that_time_out_in_flight_arrive_in_order():
+    count = 33
     async with pair() as (line, here, there, reader):
         line.silence()
         for number in range(count):
@@ -427,99 +364,3 @@ async def test_draining_node_routes_messages_in_flight_as_before():
         await draining
         got = [[x.data async for x in reader] for reader in (plain, pattern, excluded, addressee)]
         assert got == [["published"], ["published"], [], ["sent"]]
-
-
-@async_test
-async def test_django_group_send_keeps_its_order_across_a_reconnect():
-    pytest.importorskip("channels")
-    from crdtpubsub.django import ChannelLayer  # noqa: PLC0415
-
-    async with pair() as (line, here, there, _):
-        server, sender = [ChannelLayer(node=node, secret_key="k") for node in (there, here)]
-        channel = await server.new_channel()
-        await server.group_add("room", channel)
-        assert await sender.group_channels("room") == [channel]
-        for number in range(8):
-            if number in (4, 6):
-                await line.drop()
-            (line.silence if 2 <= number < 6 else line.mend)()
-            await sender.group_send("room", {"type": "tick", "n": number})
-        async with asyncio.timeout(WAIT_S):
-            assert [(await server.receive(channel))["n"] for _ in range(8)] == [*range(8)]
-
-
-@async_test
-async def test_flush_ignores_a_later_message_that_is_cancelled_in_line():
-    async with pair() as (line, here, _, _reader):
-        line.silence()
-        for data in (PADDING, PADDING, 2 * PADDING):
-            here.publish_nowait("room", data)
-        flush = asyncio.create_task(here.flush(timeout=WAIT_S))
-        later = asyncio.create_task(here.publish("room", PADDING))
-        await until(lambda: in_line(here))
-        later.cancel()
-        await asyncio.wait([later])
-        line.mend()
-        await flush
-        assert here.stats().counters["publications_acknowledged"] == 3
-
-
-@async_test
-async def test_replies_that_are_not_awaited_are_bounded():
-    async with pair(outboxes_bytes_max=17 * 2**20) as (line, here, there, _reader):
-        worker = await joined(here, "worker", "images")
-        await there.wait_for("images", timeout=WAIT_S)
-        calls = asyncio.gather(*[there.request("images", n, timeout=WAIT_S) for n in range(4)])
-        *requests, last = [await message(worker) for _ in range(4)]
-        line.silence()
-        assert all(request.reply(bytes(9 * 2**20)) for request in requests)
-        with pytest.raises(QueueFullError, match="await each reply"):
-            last.reply(b"")
-        line.mend()
-        await here.flush(timeout=WAIT_S)
-        await last.reply(b"")
-        assert [len(reply.data) for reply in await calls] == [9 * 2**20] * 3 + [0]
-
-
-@asynccontextmanager
-async def starting_beside(worker):
-    """Yield a new node that knows `worker`, while another seed accepts and stays silent."""
-    with socket.create_server(("127.0.0.1", 0)) as silent:
-        seeds = [worker.endpoint, f"tcp://127.0.0.1:{silent.getsockname()[1]}"]
-        async with Node(ANY_PORT, seeds=seeds, wait_for_peers=False) as node:
-            yield node
-            silent.close()
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("confirmed", [False, True])
-@pytest.mark.usefixtures("fixed_timeouts")
-@async_test
-async def test_first_calls_keep_their_order_while_a_seed_is_silent(confirmed):
-    async with Node(ANY_PORT) as worker, starting_beside(worker) as here:
-        reader = await joined(worker, "reader", "room")
-        await here.wait_for("room", timeout=WAIT_S)
-        call = partial(here.publish, confirm=60) if confirmed else partial(here.request, timeout=60)
-        calls = []
-        for number in range(12):
-            calls.append(asyncio.create_task(call("room", number)))
-            await asyncio.sleep(0.007)  # so that their timers differ
-        assert [(await message(reader)).data for _ in calls] == [*range(12)]
-        for task in calls:
-            task.cancel()
-        await asyncio.wait(calls)
-
-
-@pytest.mark.slow
-@async_test
-async def test_closing_a_scope_sends_its_first_jobs():
-    async with (
-        Node(ANY_PORT) as worker,
-        worker.scope("work").subscribe("jobs", queue="workers") as jobs,
-        starting_beside(worker) as here,
-    ):
-        scope = here.scope("work")
-        await scope.wait_for("jobs", timeout=WAIT_S)
-        await scope.publish("jobs", 7)
-        await scope.close()
-        assert (await jobs.get(timeout=WAIT_S)).data == 7

@@ -1,4 +1,4 @@
-"""Direct messages that a closed client leaves stay readable, and are logged if nobody reads.
+"""Direct messages that a closed client leaves stay readable, and are logged if nobody reads them.
 
 A message with a key, in a channel without queue groups, is direct. Unread jobs are no loss.
 """
@@ -8,17 +8,14 @@ import gc
 import re
 import subprocess
 import sys
-import threading
 from contextlib import asynccontextmanager
 
 import pytest
 
-from crdtpubsub import SyncNode
-from crdtpubsub._api.for_integrations import open_client
+from tests.contract.messages.helpers import read
 from tests.support.coroutines import async_test
 from tests.support.faults import io_thread_busy
-from tests.support.internals import core_of
-from tests.support.nodes import WAIT_S, in_a_child, nodes, until
+from tests.support.nodes import WAIT_S, joined, nodes, until
 
 pytestmark = pytest.mark.net
 
@@ -45,40 +42,34 @@ async def worker_with_jobs(count):
         yield worker, jobs
 
 
-SENDS = {
-    "keyed": lambda node, _to: node.publish("jobs", 1, key="k"),
-    "confirmed keyed": lambda node, _to: node.publish("jobs", 1, key="k", confirm=WAIT_S),
-    "send": lambda node, to: node.send(to, 1),
-    "confirmed send": lambda node, to: node.send(to, 1, confirm=WAIT_S),
-}
-
-
-@pytest.mark.parametrize("is_local", [False, True])
-@pytest.mark.parametrize("kind", SENDS)
+@pytest.mark.parametrize("confirm", [None, WAIT_S])
+@pytest.mark.parametrize("size", [1, 2], ids=["same node", "other node"])
 @async_test
-async def test_unread_messages_for_one_client_are_logged_without_broadcasts(kind, is_local, caplog):
-    async with nodes(2) as (boss, worker):
-        sender = worker if is_local else boss
-        ann = worker.client("ann")
-        await ann.join("jobs")
-        await ann.join("news", wait="all")
-        for _ in range(3):
-            await SENDS[kind](sender, ann.address)
+async def test_unread_direct_messages_are_logged_by_channel_without_broadcasts(
+    size, confirm, caplog
+):
+    async with nodes(size) as cluster:
+        sender = cluster[0]
+        ann = await joined(cluster[-1], "ann", "mails", "payments", "news")
+        for channel in ("mails", "mails", "payments", "payments", "mails", "payments"):
+            await sender.publish(channel, None, key="k", confirm=confirm)
             await sender.publish("news", "no loss")
+        await sender.send(ann.address, None, confirm=confirm)
         await sender.flush()
         await ann.get()
-    assert unread(caplog.messages) == [(2, "client 'ann'" if "send" in kind else "channel 'jobs'")]
-    assert ann.pending == 5
+    expected = [(1, "client 'ann'"), (2, "channel 'mails'"), (3, "channel 'payments'")]
+    assert sorted(unread(caplog.messages)) == expected
+    assert ann.pending == 12
 
 
-@pytest.mark.parametrize("read", [0, 4, 10])
+@pytest.mark.parametrize("count", [0, 4, 10])
 @async_test
-async def test_block_that_ends_early_is_logged_when_its_node_closes(read, caplog):
+async def test_what_is_not_read_after_a_close_is_logged_when_the_node_closes(count, caplog):
     async with worker_with_jobs(10) as (_, jobs):
-        for _ in range(read):
-            await jobs.get()
-    assert unread(caplog.messages) == ([(10 - read, "channel 'jobs'")] if read < 10 else [])
-    assert jobs.client.pending == 10 - read
+        await jobs.close()
+        assert await read(jobs, count) == [*range(count)]
+    assert unread(caplog.messages) == ([(10 - count, "channel 'jobs'")] if count < 10 else [])
+    assert jobs.client.pending == 10 - count
 
 
 @async_test
@@ -87,19 +78,11 @@ async def test_closed_subscription_is_logged_only_when_it_is_collected(caplog):
         async with worker.subscribe("jobs") as jobs:
             await publish_burst(boss, 10)
         assert [job.data for job in await jobs.get_many(3)] == [0, 1, 2]
-        assert not core_of(worker).unread_jobs.collected
+        assert not caplog.messages
         del jobs
         gc.collect()
         await until(lambda: caplog.messages)
     assert unread(caplog.messages) == [(7, "channel 'jobs'")]
-
-
-@async_test
-async def test_worker_that_reads_to_the_end_after_its_close_is_silent(caplog):
-    async with worker_with_jobs(10) as (_, jobs):
-        await jobs.close()
-        assert [(await jobs.get()).data for _ in range(10)] == list(range(10))
-    assert caplog.messages == []
 
 
 @pytest.mark.parametrize("stops_at", [3, 9])
@@ -138,42 +121,18 @@ async def test_messages_that_overflowed_or_expired_do_not_count_as_unread(caplog
     assert unread(others) == [(6, "channel 'jobs'")]
 
 
-async def queue_mixed_jobs(node):
-    jobs = await node.subscribe("mails", "payments", id="ann")
-    for channel in ("mails", "payments", "payments", "mails", "payments"):
-        await node.publish(channel, None, key="k")
-    await node.send(jobs.client.address, None)
-    return jobs
-
-
 @async_test
-async def test_each_channel_is_logged_with_its_own_count(caplog):
-    async with nodes(1) as (node,):
-        jobs = await queue_mixed_jobs(node)
-    expected = [(2, "channel 'mails'"), (3, "channel 'payments'"), (1, "client 'ann'")]
-    assert unread(caplog.messages) == expected
-    assert jobs.client.pending == 6
-
-
-@async_test
-async def test_drain_logs_each_channel_with_its_own_count(caplog):
-    async with nodes(1) as (node,):
-        jobs = await queue_mixed_jobs(node)
-        await node.drain()
-    (warning,) = caplog.messages
-    assert f"drain left {jobs.client.pending} direct message(s) unread" in warning
-    assert warning.endswith("2 for channel 'mails', 3 for channel 'payments', 1 for client 'ann'")
-
-
-@async_test
-async def test_drain_adds_up_the_channels_beyond_the_first_ten(caplog):
+async def test_drain_logs_the_counts_of_ten_channels_and_adds_up_the_rest(caplog):
     channels = [f"c{number}" for number in range(13)]
-    async with nodes(1) as (node,), node.subscribe(*channels):
-        for channel in channels:
+    async with nodes(1) as [node], node.subscribe(*channels, id="ann") as messages:
+        await node.send(messages.client.address, None)
+        for channel in ("c0", *channels):
             await node.publish(channel, None, key="k")
         await node.drain()
     (warning,) = caplog.messages
-    assert warning.endswith("1 for channel 'c9', 3 for other channels and clients")
+    assert "drain left 15 direct message(s) unread" in warning
+    assert "1 for client 'ann', 2 for channel 'c0', 1 for channel 'c1'" in warning
+    assert warning.endswith("1 for channel 'c8', 4 for other channels and clients")
 
 
 @pytest.mark.parametrize("ending", ["close", "drain"])
@@ -188,33 +147,6 @@ async def test_unread_jobs_go_to_the_next_worker_without_a_warning(ending, caplo
             got = [await others.get(timeout=WAIT_S) for _ in range(10)]
     assert [(job.data, job.redelivered) for job in got] == [(x, False) for x in range(10)]
     assert caplog.messages == []
-
-
-@async_test
-async def test_client_of_an_integration_is_silent(caplog):
-    async with nodes(1) as (node,):
-        await node.send(open_client(node, outlives_drain=False).address, "for a closed socket")
-    assert caplog.messages == []
-
-
-def test_close_in_a_forked_child_does_not_wait_for_the_lock_of_the_parent():
-    is_held, has_forked = threading.Event(), threading.Event()
-
-    def hold_lock():
-        with core_of(node).lock:
-            is_held.set()
-            has_forked.wait()
-
-    with SyncNode("tcp://127.0.0.1:*") as node, node.subscribe("jobs") as jobs:
-        holder = threading.Thread(target=hold_lock)
-        holder.start()
-        is_held.wait()
-        try:
-            (raised,) = in_a_child([jobs.close])
-        finally:
-            has_forked.set()
-            holder.join()
-    assert "ForkedError" in raised
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""A child that sends or receives every kind of message: see `test_matrix.py`. Public API only.
+"""A child that sends or receives every kind of message: see `test_faults.py`. Public API only.
 
 A *lane* is one task or thread that sends in one scope. It numbers its calls, whatever their kind.
 One client in each scope receives all kinds, so its queue shows the order across kinds.

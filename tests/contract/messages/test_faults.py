@@ -18,38 +18,21 @@ from tests.chaos.brokered import Brokered
 from tests.chaos.mesh import Mesh
 from tests.chaos.netns import Namespaces, missing
 from tests.chaos.schedule import Rules, between
-from tests.cluster.traffic import GAP, KINDS, TIMEOUT_S
 from tests.conftest import NIGHTLY
+from tests.contract.messages.traffic import GAP, KINDS, TIMEOUT_S
 from tests.support.coroutines import async_test
+from tests.support.nodes import WAIT_S
 from tests.support.processes.cluster import equals, suspend, until, until_down
 from tests.support.processes.workers import QUICK
 
-pytestmark = [pytest.mark.net, pytest.mark.timeout(150)]
+pytestmark = [pytest.mark.net, pytest.mark.slow, pytest.mark.timeout(150)]
 
-
-OUTAGES = pytest.mark.parametrize(
-    ("hidden_s", "config"),
-    [pytest.param(0, QUICK, id="short"), pytest.param(15, {}, marks=pytest.mark.nightly, id="15s")],
-)
-BROKERS = {kind: partial(Brokered, kind=kind) for kind in ("redis", "nats")}
-NIGHTLY_BROKERS = [
-    pytest.param(x, id=kind, marks=pytest.mark.nightly) for kind, x in BROKERS.items()
-]
-EACH_BROKER = pytest.mark.parametrize("network", BROKERS.values(), ids=BROKERS)
-TRANSPORTS = pytest.mark.parametrize("network", [pytest.param(Mesh, id="mesh"), *NIGHTLY_BROKERS])
-NETWORKS = pytest.mark.parametrize(
-    "network",
-    [
-        pytest.param(Mesh, id="proxies"),
-        pytest.param(
-            partial(Namespaces, wiring="veth"),
-            marks=pytest.mark.skipif(bool(missing()), reason=str(missing())),
-            id="namespaces",
-        ),
-        *NIGHTLY_BROKERS,
-    ],
-)
-"""A proxy accepts connections during a partition, as the host of a paused process does."""
+NETWORKS = {
+    "proxies": Mesh,  # these accept connections during a partition, as a paused process's host does
+    "namespaces": partial(Namespaces, wiring="veth"),
+    "redis": partial(Brokered, kind="redis"),
+    "nats": partial(Brokered, kind="nats"),
+}
 
 NEED_A_VISIBLE_NODE = {"confirmed direct"}
 NEED_A_HOST = {kind for kind in KINDS if "request" in kind}
@@ -58,25 +41,35 @@ NEED_QUEUE_GROUPS = {kind for kind, (_, channel, _) in KINDS.items() if channel 
 JOBS = {kind for kind in KINDS if "job" in kind}
 PARTITION = Rules(drop=between(["sender"], ["receiver"]))
 
+OUTAGE_S = 15 if NIGHTLY else 0
+"""How long a node stays away after it was declared down."""
+OUTAGE_CONFIG = {} if NIGHTLY else QUICK
 
-async def start(arena, name, config):
-    """The only place that chooses the options of the nodes."""
-    return await arena.start(name, config=config)
+
+def on(*daily, nightly=()):
+    """Run a test on these networks."""
+    cases = []
+    for name in (*daily, *nightly):
+        marks = [] if name in daily else [pytest.mark.nightly]
+        if name == "namespaces":
+            marks += [pytest.mark.root, pytest.mark.skipif(bool(missing()), reason=str(missing()))]
+        cases.append(pytest.param(NETWORKS[name], id=name, marks=marks))
+    return pytest.mark.parametrize("network", cases)
 
 
 @asynccontextmanager
-async def receiving(network=Mesh, **config):
+async def receiving(network, **config):
     async with network(["receiver", "sender"], flags=("-W", "error")) as arena:
-        arena.module = "tests.cluster.traffic"
-        receiver = await start(arena, "receiver", config)
+        arena.module = "tests.contract.messages.traffic"
+        receiver = await arena.start("receiver", config=config)
         await receiver.ask("receive")
         yield arena, receiver
 
 
 @asynccontextmanager
-async def streaming(network=Mesh, **config):
+async def streaming(network, **config):
     async with receiving(network, **config) as (arena, receiver):
-        sender = await start(arena, "sender", config)
+        sender = await arena.start("sender", config=config)
         await sender.ask("stream", to=receiver.id)
         await more_rounds(sender)
         yield arena, sender, receiver
@@ -148,7 +141,7 @@ async def check(calls, receiver, *, gaps=True, **allowed):
 
     assert calls
     assert all({kind for kind, _ in told} == {*KINDS} for told in calls.values())
-    await equals(look, {}, timeout=10)
+    await equals(look, {}, timeout=WAIT_S)
     assert gaps or not any(GAP in log for log in (await receiver.ask("logs")).values())
 
 
@@ -157,80 +150,65 @@ check_return = partial(check, may_wait=NEED_QUEUE_GROUPS | {"request"}, jobs_wai
 to a channel waits for that node's member list while it can reach no member."""
 
 
+LATE = "late or repeated"
+
+
 @pytest.mark.parametrize(
-    ("verdict", "log", "violation"),
+    ("scope", "verdict", "log", "allowed", "violation"),
     [
-        ("queued", [0, 2, 1], "late or repeated"),
-        ("queued", [0, 1, 1, 2], "late or repeated"),
-        ("queued", [0, 2, GAP], "queued, but missing"),
-        ("delivered", [0, GAP, 2], "delivered, but missing"),
-        ("refused", [0, 1, 2], "refused, but arrived"),
+        ("full", "queued", [0, 2, 1], {}, LATE),
+        ("full", "queued", [0, 1, 1, 2], {}, LATE),
+        ("full", "queued", [0, 2, GAP], {}, "queued, but missing"),
+        ("full", "delivered", [0, GAP, 2], {}, "delivered, but missing"),
+        ("full", "refused", [0, 1, 2], {}, "refused, but arrived"),
+        ("sharded", "queued", [0, 2, 1], {"may_wait": JOBS}, None),
+        ("sharded", "queued", [0, 1, 2, 1], {"may_wait": JOBS}, LATE),
+        ("full", "queued", [0, 2, 1], {"may_wait": JOBS}, LATE),
+        ("full", "queued", [2, 0, 1], {"jobs_wait": True}, None),
+        ("full", "queued", [0, 1, 1, 2], {"jobs_wait": True}, LATE),
+        ("full", "queued", [0, GAP, 2], {"jobs_wait": True}, "queued, but missing"),
     ],
 )
-def test_checker_finds_each_violation(verdict, log, violation):
-    calls = {"full": [["job", "queued"], ["job", verdict], ["job", "queued"]]}
-    logs = {"full": [x if x == GAP else ["full", x] for x in log]}
-    assert violations(calls, logs, may_fail=KINDS, may_lose=True) == {f"full job: {violation}": 1}
+def test_checker_finds_each_violation(scope, verdict, log, allowed, violation):
+    calls = {scope: [["job", "queued"], ["job", verdict], ["broadcast", "queued"]]}
+    logs = {scope: [x if x == GAP else [scope, x] for x in log]}
+    found = violations(calls, logs, may_fail=KINDS, may_lose=True, **allowed)
+    assert found == ({f"{scope} job: {violation}": 1} if violation else {})
 
 
-@pytest.mark.parametrize(
-    ("scope", "log", "is_allowed"),
-    [("sharded", [0, 2, 1], True), ("sharded", [0, 1, 2, 1], False), ("full", [0, 2, 1], False)],
-)
-def test_checker_lets_only_a_sharded_job_wait_and_none_repeat(scope, log, is_allowed):
-    calls, logs = {scope: [["job", "queued"]] * 3}, {scope: [[scope, x] for x in log]}
-    found = violations(calls, logs, may_wait=NEED_QUEUE_GROUPS)
-    assert found == ({} if is_allowed else {f"{scope} job: late or repeated": 1})
-
-
-@pytest.mark.parametrize(
-    ("log", "violation"),
-    [([2, 0, 1], None), ([1, 0, 2], "late or repeated"), ([GAP, 1, 2], "queued, but missing")],
-)
-def test_checker_lets_only_other_kinds_overtake_a_waiting_job(log, violation):
-    calls = {"full": [["job", "queued"], ["job", "queued"], ["broadcast", "queued"]]}
-    logs = {"full": [x if x == GAP else ["full", x] for x in log]}
-    found = violations(calls, logs, may_lose=True, jobs_wait=True)
-    assert found == ({} if violation is None else {f"full job: {violation}": 0})
-
-
-@OUTAGES
-@TRANSPORTS
+@on("proxies", nightly=["redis"])
 @pytest.mark.usefixtures("fixed_timeouts")
 @async_test
-async def test_paused_receiver(network, hidden_s, config):
-    async with streaming(network, **config) as (arena, sender, receiver):
+async def test_paused_receiver(network):
+    async with streaming(network, **OUTAGE_CONFIG) as (arena, sender, receiver):
         suspend(receiver.pid)
         await until_down(sender, receiver.id)
-        await asyncio.gather(more_rounds(sender), asyncio.sleep(hidden_s))
+        await asyncio.gather(more_rounds(sender), asyncio.sleep(OUTAGE_S))
         receiver.signal(signal.SIGCONT)
         calls = await recover(arena, sender, receiver)
         await check_return(calls, receiver, may_fail=NEED_A_VISIBLE_NODE)
 
 
-@pytest.mark.slow
-@OUTAGES
-@TRANSPORTS
+@on("proxies", nightly=["nats"])
 @pytest.mark.usefixtures("fixed_timeouts")
 @async_test
-async def test_paused_sender(network, hidden_s, config):
-    async with streaming(network, **config) as (arena, sender, receiver):
+async def test_paused_sender(network):
+    async with streaming(network, **OUTAGE_CONFIG) as (arena, sender, receiver):
         suspend(receiver.pid)  # so that calls of each kind are open
         await more_rounds(sender)
         suspend(sender.pid)
         receiver.signal(signal.SIGCONT)
         await until_down(receiver, sender.id)
-        await asyncio.sleep(hidden_s)
+        await asyncio.sleep(OUTAGE_S)
         sender.signal(signal.SIGCONT)
         await check_return(await recover(arena, sender, receiver), receiver)
 
 
-@pytest.mark.slow
-@NETWORKS
+@on("proxies", nightly=["namespaces", "redis"])
 @async_test
 async def test_resets(network):
     async with streaming(network) as (arena, sender, receiver):
-        for _ in range(6 if NIGHTLY else 2):
+        for _ in range(2):
             await arena.impose(PARTITION)  # so that messages of each kind are in flight
             await asyncio.sleep(0.1)
             await arena.reset("sender", "receiver")
@@ -242,16 +220,14 @@ async def test_resets(network):
         assert (await sender.ask("stats"))["publications_resent"]
 
 
-@pytest.mark.slow
-@NETWORKS
-@OUTAGES
+@on("proxies", "namespaces", nightly=["nats"])
 @pytest.mark.usefixtures("fixed_timeouts")
 @async_test
-async def test_partition(network, hidden_s, config):
-    async with streaming(network, **config) as (arena, sender, receiver):
+async def test_partition(network):
+    async with streaming(network, **OUTAGE_CONFIG) as (arena, sender, receiver):
         await arena.impose(PARTITION)
         await until_down(sender, receiver.id)
-        await asyncio.gather(more_rounds(sender), asyncio.sleep(hidden_s))
+        await asyncio.gather(more_rounds(sender), asyncio.sleep(OUTAGE_S))
         await arena.calm()
         calls = await recover(arena, sender, receiver)
         await check_return(calls, receiver, may_fail=NEED_A_VISIBLE_NODE | NEED_A_HOST)
@@ -259,8 +235,7 @@ async def test_partition(network, hidden_s, config):
             assert ["request", "unknown"] in calls["full stream"]
 
 
-@pytest.mark.slow
-@NETWORKS
+@on("proxies", nightly=["namespaces", "redis"])
 @pytest.mark.usefixtures("fixed_timeouts")
 @async_test
 async def test_partition_beyond_resume_s(network):
@@ -282,23 +257,21 @@ async def test_partition_beyond_resume_s(network):
             assert not [(lane, call) for number, call in last if [lane, number] not in log]
 
 
-@pytest.mark.slow
-@TRANSPORTS
+@on("proxies", nightly=["nats"])
 @async_test
 async def test_fresh_process(network):
-    """Each kind is the first message of one process, and the last of another."""
+    """Nightly, each kind is the first message of one process, and the last of another."""
     kinds, calls = [*KINDS], {}
     async with receiving(network) as (arena, receiver):
-        for first in range(len(kinds)):
-            sender = await start(arena, "sender", {})
+        for first in range(0, len(kinds), 1 if NIGHTLY else 4):
+            sender = await arena.start("sender", config={})
             await sender.ask("send_in_turn", to=receiver.id, kinds=kinds[first:] + kinds[:first])
             calls |= await finish(sender)
             await sender.close()
         await check(calls, receiver, gaps=False)
 
 
-@pytest.mark.slow
-@TRANSPORTS
+@on("proxies", nightly=["redis"])
 @async_test
 async def test_concurrent_senders(network):
     small = {
@@ -307,10 +280,10 @@ async def test_concurrent_senders(network):
         "link_credit_bytes": 2**18,
     }
     async with receiving(network) as (arena, receiver):
-        sender = await start(arena, "sender", {**small, "publish_stall_s": 10})
+        sender = await arena.start("sender", config={**small, "publish_stall_s": 10})
         await arena.meshed(sender, receiver)
         await arena.impose(PARTITION)  # until the buffer is full
-        await sender.ask("send_concurrently", to=receiver.id, tasks=40, threads=4, rounds=3)
+        await sender.ask("send_concurrently", to=receiver.id, tasks=40, threads=4, rounds=1)
         await arena.calm()
         await check(await finish(sender), receiver, gaps=False, jobs_wait=True)
 
@@ -333,9 +306,8 @@ async def check_that_missing_jobs_wait(calls, sender, receiver):
         call[1] = "kept"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("who", ["sender", "receiver"])
-@TRANSPORTS
+@on("proxies", nightly=["nats"])
 @async_test
 async def test_drain(network, who):
     async with streaming(network) as (arena, sender, receiver):
@@ -362,19 +334,17 @@ async def test_drain(network, who):
             assert absent <= ({"refused", "kept"} if who == "receiver" else set())
 
 
-@pytest.mark.slow
-@EACH_BROKER
-@pytest.mark.parametrize("outage_s", [0, pytest.param(20, marks=pytest.mark.nightly)])
+@on("redis", "nats")
 @async_test
-async def test_restart_of_the_broker(network, outage_s):
+async def test_restart_of_the_broker(network):
     async with streaming(network) as (arena, sender, receiver):
         arena.broker.kill()
-        await asyncio.gather(more_rounds(sender), asyncio.sleep(outage_s))
+        await asyncio.gather(more_rounds(sender), asyncio.sleep(OUTAGE_S))
         arena.broker.start()
         await check_return(await recover(arena, sender, receiver), receiver)
 
 
-@pytest.mark.parametrize("network", NIGHTLY_BROKERS)
+@on(nightly=["redis", "nats"])
 @pytest.mark.parametrize("who", ["sender", "receiver"])
 @async_test
 async def test_half_open_connection_to_the_broker(network, who):

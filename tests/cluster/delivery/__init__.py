@@ -1,1 +1,0 @@
-"""Messages arrive in order, or their loss is reported."""
