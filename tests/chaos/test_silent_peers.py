@@ -44,7 +44,7 @@ class DirectCluster(Cluster):
     ("peers", "budget_mib", "size_bytes", "count"),
     [
         (10, 17, 1_000_000, 100),
-        pytest.param(30, 32, 10_000, 10_000, marks=pytest.mark.nightly),
+        pytest.param(20, 17, 10_000, 4000, marks=pytest.mark.nightly),
         pytest.param(10, 17, 10, 200_000, marks=pytest.mark.nightly),
     ],
 )

@@ -81,31 +81,33 @@ class _Driver:
             async with asyncio.TaskGroup() as tasks:
                 for step in steps:
                     tasks.create_task(self._perform(step))
-            if not await self._end_round():
+            await self._end_round()
+            if not self._all_services_run():
                 break
         await asyncio.gather(*[self._finish(host, "drain") for host in HOSTS])
 
     # ---------------------------------------------------------------- the end of a round
 
-    async def _end_round(self) -> bool:
-        """Return whether the services agree, and have all the messages that are due."""
+    async def _end_round(self) -> None:
+        """Wait until the services agree, and have all the messages that are due."""
         await self._ask_all("rest")
         if self._plan.transport in ("sentinel", "cluster"):
             await asyncio.to_thread(self._arena.broker.settle)
-        is_complete = await self._wait_for(AGREEMENT)
+        await self._wait_for(AGREEMENT)
         await self._ask_all("publish_everywhere")
-        is_complete = is_complete and await self._wait_for(AGREEMENT + ARRIVAL)
+        await self._wait_for(AGREEMENT + ARRIVAL)
         self._record(records.RoundEnded())
-        return is_complete
 
-    async def _wait_for(self, rules: tuple[str, ...]) -> bool:
+    async def _wait_for(self, rules: tuple[str, ...]) -> None:
         deadline = time.monotonic() + self._plan.patience_s
-        while all(self._hosts[host].running for host in HOSTS) and time.monotonic() < deadline:
+        while self._all_services_run() and time.monotonic() < deadline:
             await self._ask_all("record_view")
             if await asyncio.to_thread(self._hold_so_far, rules):
-                return True
+                return
             await asyncio.sleep(POLL_S)
-        return False
+
+    def _all_services_run(self) -> bool:
+        return all(self._hosts[host].running for host in HOSTS)
 
     def _hold_so_far(self, rules: tuple[str, ...]) -> bool:
         ended = records.RoundEnded()
@@ -295,8 +297,13 @@ class _Driver:
 
     async def _load(self, host: str) -> None:
         """Start the next process of a host. It creates its node, but does not start it yet."""
-        plan, process = self._plan, self._hosts[host]
-        name = self._names[host] = f"{host}-{next(self._serials[host])}"
+        self._names[host] = f"{host}-{next(self._serials[host])}"
+        await _repeat_after_timeouts(partial(self._try_to_load, host))
+
+    async def _try_to_load(self, host: str) -> None:
+        plan, process, name = self._plan, self._hosts[host], self._names[host]
+        if process.running:  # the last try has timed out
+            await process.stop()
         process.errors.close()
         process.errors = (self._directory / f"{name}.stderr").open("a+b")
         await process.start(
@@ -324,7 +331,7 @@ class _Driver:
                 await process.ask(last_command, patience_s=PATIENCE_S)
             await process.proxy.refuse()  # as the closed node does, while its process still runs
             ended = partial(process.expect_end_by, signal.SIGTERM) if by_signal else process.close
-            await _wait_patiently(ended)
+            await _repeat_after_timeouts(ended)
         except AssertionError as error:
             self._record(records.Crashed(self._names[host], f"{last_command}: {error}"))
         except TimeoutError:
@@ -358,9 +365,9 @@ def _blocked_ways(step: Step) -> list[list[str]]:
     return [list(way) for way in sorted(step.rules.drop | step.rules.reject)]
 
 
-async def _wait_patiently(ended: Callable[[], Awaitable[None]]) -> None:
-    """Repeat a wait of `Process`, whose own timeout is too short for an overloaded machine."""
+async def _repeat_after_timeouts(call: Callable[[], Awaitable[None]]) -> None:
+    """Repeat a call of `Process`, whose own timeout is too short for an overloaded machine."""
     async with asyncio.timeout(PATIENCE_S):
         while True:
             with suppress(TimeoutError):
-                return await ended()
+                return await call()

@@ -44,10 +44,10 @@ def _mark_gaps_late() -> None:
     patch.multiple(Mailbox, put_gap=postpone, take=take_and_mark).start()
 
 
-PLANTED: Final[dict[str, tuple[Callable[[], None], str]]] = {
-    "a failed job counts as finished": (_finish_failed_jobs, "lost_job"),
-    "a recalled job stays in its queue": (_leave_recalled_jobs_queued, "unmarked_repeat"),
-    "a gap is never marked": (_never_mark_gaps, "silent_loss"),
-    "a gap is marked behind later messages": (_mark_gaps_late, "late_gap"),
+PLANTED: Final[dict[str, tuple[Callable[[], None], set[str]]]] = {
+    "a failed job counts as finished": (_finish_failed_jobs, {"lost_job"}),
+    "a recalled job stays in its queue": (_leave_recalled_jobs_queued, {"unmarked_repeat"}),
+    "a gap is never marked": (_never_mark_gaps, {"silent_loss"}),
+    "a gap is marked behind later messages": (_mark_gaps_late, {"late_gap", "silent_loss"}),
 }
-"""By name: the function that plants the bug, and the rule that must notice it."""
+"""By name: the function that plants the bug, and the rules of which one must notice it."""

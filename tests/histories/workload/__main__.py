@@ -32,7 +32,7 @@ if __name__ == "__main__":
     for bug in options.pop("bugs"):
         from tests.histories.planted import PLANTED  # it imports internal modules
 
-        plant, _rule = PLANTED[bug]
+        plant, _rules = PLANTED[bug]
         plant()
     style = AsyncioStyle() if options.pop("is_asyncio") else BlockingStyle()
     style.run(obey(Actor(style, **options)))
