@@ -270,6 +270,7 @@ async def test_many_members_leave_in_slices_and_in_one_change(monkeypatch):
     assert longest[1] < 2 * longest[0]
 
 
+@pytest.mark.slow
 def test_interrupted_reader_lists_no_member_that_has_left(monkeypatch):
     clock = WatchClock(monkeypatch)
     with SyncNode() as node:

@@ -10,6 +10,7 @@ from crdtpubsub._protocol.engine.effects import Deliver
 from crdtpubsub._protocol.wire.envelope import envelope_of
 from crdtpubsub._protocol.wire.messages import JOB, Batch
 from crdtpubsub._runtime.clients.mailbox import ClientOptions, Mailbox
+from crdtpubsub._runtime.operations.clients import Clients
 from crdtpubsub._runtime.operations.views import Views
 from crdtpubsub.names import DEFAULT_SCOPE
 from tests.support.coroutines import async_test
@@ -25,7 +26,7 @@ MANY = 400
 
 def held(node, act):
     """Count the steps that `act` takes while the node's lock is held."""
-    return steps(act, core_of(node).lock.mutex._is_owned)
+    return steps(act, core_of(node).lock.mutex._is_owned)  # noqa: SLF001
 
 
 @async_test
@@ -123,3 +124,25 @@ async def test_cost_of_a_job_does_not_depend_on_the_group_size():
             assert sum(worker.pending for worker in workers) == 3
     assert costs[1][0] < 1.5 * costs[0][0]
     assert costs[1][1] < 1.5 * costs[0][1]
+
+
+@async_test
+async def test_exit_looks_at_no_other_channel(monkeypatch):
+    """Sorting all other channels for each exit would take seconds for 5,000 exits."""
+    sorts: list[str] = []
+    channels_of = Clients.channels_of
+
+    def counted(clients, mailbox):
+        sorts.append(mailbox.client)
+        return channels_of(clients, mailbox)
+
+    monkeypatch.setattr(Clients, "channels_of", counted)
+    async with Node() as node:
+        names = [f"room-{n}" for n in range(FEW)]
+        async with node.subscribe(*names) as messages:
+            for name in names[1:]:
+                await node.del_channel(name)
+            with pytest.raises(TimeoutError):
+                await messages.get(timeout=0)
+            assert [gone.channel for gone in messages.exits] == names[1:]
+            assert not sorts

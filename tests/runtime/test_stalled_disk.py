@@ -15,7 +15,6 @@ from crdtpubsub._api.for_integrations.access import runtime_of
 from crdtpubsub._runtime.io.scanner import Scanner
 from crdtpubsub._transport import accept
 from crdtpubsub._transport.discovery.local import RUNTIME_DIR, LocalEntry
-from tests.support.brokers import KINDS
 from tests.support.coroutines import async_test
 from tests.support.disks import disk  # noqa: F401
 from tests.support.forking import python
@@ -289,7 +288,7 @@ def test_io_thread_and_callers_use_no_file():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", ["redis", pytest.param("nats", marks=pytest.mark.nightly)])
 def test_io_thread_uses_no_file_to_reconnect_to_a_broker(kind, tmp_path):
     with with_mutual_tls(kind, tmp_path) as broker:
         assert file_accesses(broker.url) == []

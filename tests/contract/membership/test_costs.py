@@ -72,19 +72,13 @@ async def test_publish_after_a_join_skips_the_members_without_a_queue():
 
 async def costs_beside_other_channels(count):
     async with Node() as node:
-        everywhere = await node.subscribe(*[f"room-{n}" for n in range(count)])
+        everywhere = node.client()
+        await node.join_many((f"room-{n}", everywhere) for n in range(count))
         ann = await joined(node, "ann", "hall", "room-1")
-        await node.del_channel("room-0")
-
-        def skip_the_exit():
-            with pytest.raises(TimeoutError):
-                at_once(everywhere.get(timeout=0))
-
         with io_thread_busy(node):  # its timers decide whether a write is pushed at once
             return {
                 "list the channels of a client": steps(lambda: ann.channels),
                 "close a client": steps(lambda: at_once(ann.close())),
-                "read an exit": steps(skip_the_exit),
             }
 
 

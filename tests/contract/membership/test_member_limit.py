@@ -26,7 +26,7 @@ CALLS = {
     "subscribe to a pattern": lambda node: node.subscribe(pattern="late.*"),
     "join": lambda node: node.client().join("late"),
     "join with a timeout": lambda node: node.client().join("late", timeout=3600),
-    "join_many": lambda node: node.join_many([("late", node.client())]),
+    "join_many": lambda node: node.join_many(iter([("late", node.client())])),
     "join for all": lambda node: node.client().join("late", wait="all"),
     "join for one": lambda node: node.client().join("late", wait=1),
     "synced": lambda node: node.synced(),

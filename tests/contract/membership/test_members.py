@@ -55,6 +55,22 @@ async def test_client_id_is_unique_only_on_its_node(setup):
         assert a.client().id != a.client().id
 
 
+@pytest.mark.parametrize(
+    ("options", "text"),
+    [
+        ({"overflow": "explode"}, "drop_oldest"),
+        ({"max_pending": -1}, "at least 0"),
+        ({"max_pending_bytes": 0}, "max_pending_bytes"),
+        ({"replace": 1}, "replace must be True or False, got 1"),
+    ],
+)
+@async_test
+async def test_invalid_option_of_a_client_is_rejected(options, text):
+    async with Node() as node:
+        with pytest.raises(ConfigError, match=text):
+            node.client(**options)
+
+
 @async_test
 async def test_two_nodes_with_one_name_are_reported_and_keep_their_own_members(setup):
     async with setup.node(name="web") as one, asyncio.timeout(2 * WAIT_S):

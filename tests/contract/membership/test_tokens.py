@@ -170,6 +170,7 @@ async def test_token_of_many_unconfirmed_leaves_fits_in_a_header(leaves):
         assert there.count("room") == leaves
 
 
+@pytest.mark.slow
 @given(tokens)
 def test_token_text_round_trip(token):
     assert Token.parse(str(token)) == token
