@@ -30,7 +30,7 @@ def broadcast_on(backend):
     if "backend" in inspect.signature(Broadcast).parameters:
         return Broadcast(backend=backend)
     made = Broadcast("memory://")  # the fork, as in the guide
-    made._backend = backend
+    made._backend = backend  # noqa: SLF001
     return made
 
 

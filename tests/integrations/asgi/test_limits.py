@@ -203,6 +203,8 @@ async def test_a_relayed_frame_counts_more_in_a_large_room(clock, monkeypatch):
         ("ann", "message", True),
         ("ann", "cursor", True),
         ("ann", "phx_join", False),
+        ("ann", "phx_join", True),
+        (None, "phx_join", False),
         ("ann", "phx_leave", False),
         (None, "message", True),
         (None, "phx_join", True),
@@ -355,7 +357,8 @@ async def test_a_burst_above_the_queue_does_not_close_a_browser_that_reads():
 
 @async_test
 async def test_new_topic_past_a_peers_member_limit_fails_and_spares_the_others(caplog):
-    config = Config(owner_members_max=3)
+    # With pipes, a join asks no peer: it succeeds, and a gap follows.
+    config = Config(owner_members_max=3, pipe_peers_max=0)
     async with nodes(2, config=config) as (node, _):
         sockets = Channels(authorize=by_token, relay=["message"], node=node)
         async with Raw(sockets, "ann") as ann:

@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.net, pytest.mark.nightly]
 @pytest.fixture(autouse=True)
 def _no_process_stays():
     yield
-    forkserver._forkserver._stop()
+    forkserver._forkserver._stop()  # noqa: SLF001
 
 
 @pytest.mark.parametrize("server", SERVERS)

@@ -412,10 +412,10 @@ async def test_client_that_leaves_while_the_server_starts_is_forgotten(monkeypat
             await left.wait()
 
         monkeypatch.setattr("crdtpubsub.socketio.base.learn_members", learn_late)
-        await a._handle_eio_connect("1", {})
-        connecting = asyncio.create_task(a._handle_connect("1", "/", None))
+        await a._handle_eio_connect("1", {})  # noqa: SLF001
+        connecting = asyncio.create_task(a._handle_connect("1", "/", None))  # noqa: SLF001
         await starting.wait()
-        await a._handle_eio_disconnect("1", "transport close")
+        await a._handle_eio_disconnect("1", "transport close")  # noqa: SLF001
         left.set()
         await connecting
         assert a.manager.rooms == {}

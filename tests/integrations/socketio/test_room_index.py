@@ -59,7 +59,7 @@ def tables_after_random_calls(manager):
                 manager.basic_close_room(room, namespace)
             case "disconnect":
                 sessions.remove((sid, namespace))
-                manager._generate_ack_id(sid, print)
+                manager._generate_ack_id(sid, print)  # noqa: SLF001
                 manager.pre_disconnect(sid, namespace)
                 manager.basic_disconnect(sid, namespace)
         rooms = set(manager.get_rooms(sid, namespace))
