@@ -252,6 +252,7 @@ async def test_reload_on_another_worker_shows_no_leave_with_a_grace_period():
         assert (said["arrived"], said["absent"]) == (["ann"], [])
 
 
+@pytest.mark.nightly
 @async_test
 async def test_logout_expiry_and_a_closed_room_end_access(tmp_path):
     command = ("uvicorn", "--port", "{port}", "tests.integrations.asgi.logins:app")
