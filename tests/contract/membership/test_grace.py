@@ -2,12 +2,11 @@
 
 import pickle
 from contextlib import asynccontextmanager
-from time import get_clock_info
+from time import get_clock_info, monotonic
 
 import pytest
 
 from crdtpubsub import Cause, Change, ConfigError, Node
-from crdtpubsub._util.system import monotonic
 from tests.contract.membership.helpers import assert_no_change, begun, items, started
 from tests.contract.setups import not_on
 from tests.contract.watching import change, ids, read
