@@ -1,5 +1,6 @@
 """However a process exits, it saves its unfinished jobs and logs its unread direct messages."""
 
+import os
 import re
 import subprocess
 
@@ -8,7 +9,7 @@ import pytest
 from crdtpubsub import SyncNode
 from tests.contract.lifecycle.programs import PRELUDE, next_jobs, run
 from tests.support.forking import python
-from tests.support.processes.cluster import WAIT_S
+from tests.support.processes.cluster import ROOT, WAIT_S
 from tests.support.systems import WINDOWS, needs_linux
 
 pytestmark = [pytest.mark.net, pytest.mark.slow]
@@ -116,6 +117,7 @@ def test_jobs_are_saved_and_direct_messages_logged(way, closer, tmp_path):
     path.write_text(PROGRAM)
     ended = subprocess.run(
         [*python(), str(path), way, closer],
+        env=os.environ | {"PYTHONPATH": str(ROOT)},
         capture_output=True, text=True, timeout=WAIT_S, check=False,
     )  # fmt: skip
     found = re.findall(

@@ -1,11 +1,13 @@
 """A node that starts while its process exits delivers its messages, or fails to start."""
 
+import os
 import subprocess
 import sys
 
 import pytest
 
 from tests.contract.lifecycle.programs import COUNT, expecting_bursts
+from tests.support.processes.cluster import ROOT
 from tests.support.systems import needs_linux
 
 pytestmark = [pytest.mark.net, pytest.mark.slow, needs_linux("every start method of a worker")]
@@ -84,7 +86,8 @@ def run(program, directory):
     path = directory / "program.py"
     path.write_text(PRELUDE + program)
     command = [sys.executable, "-W", "ignore::DeprecationWarning", path]
-    return subprocess.run(command, capture_output=True, text=True, check=True).stderr
+    env = os.environ | {"PYTHONPATH": str(ROOT)}
+    return subprocess.run(command, env=env, capture_output=True, text=True, check=True).stderr
 
 
 def run_and_receive(program, directory):

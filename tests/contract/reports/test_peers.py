@@ -70,6 +70,7 @@ def test_program_is_a_short_name(tmp_path, arguments, program):
     printed = subprocess.check_output(
         [sys.executable, *arguments, "--token", "hunter2"],
         cwd=tmp_path,
+        env=os.environ | {"PYTHONPATH": str(ROOT)},
         text=True,
     )
     assert printed == f"{program}\n"

@@ -182,7 +182,9 @@ def example():
 @pytest.mark.nightly
 @pytest.mark.parametrize("test", [ALONE, example()], ids=["side by side", "its help"])
 def test_the_fixture_keeps_tests_apart(test, tmp_path):
-    run_pytest(tmp_path, test, "-n", "3", "-o", "usefixtures=crdtpubsub_cluster")
+    run_pytest(
+        tmp_path, test, "-n", "3", "-o", "usefixtures=crdtpubsub_cluster", PYTHONPATH=str(ROOT)
+    )
 
 
 IMPORTS = """
