@@ -1,30 +1,27 @@
 """Fixtures of the transport tests."""
 
-from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing
 
 import pytest
-import zmq
 
 from crdtpubsub._transport import ZmqTransport
-from crdtpubsub._transport.options import INBOUND_OPTIONS
+from tests.transport.helpers import ANY, connect, security_of
 
 
 @pytest.fixture
-def make() -> Iterator[Callable[[], ZmqTransport]]:
-    """Create transports that are closed at the end."""
-    made: list[ZmqTransport] = []
+def make():
+    """Create transports with these secrets, which are closed at the end."""
+    with ExitStack() as stack:
 
-    def one() -> ZmqTransport:
-        made.append(ZmqTransport())
-        return made[-1]
+        def make(*secrets, security=None):
+            transport = ZmqTransport(security=security or security_of(*secrets))
+            return stack.enter_context(closing(transport))
 
-    yield one
-    for transport in made:
-        transport.close()
+        yield make
 
 
 @pytest.fixture
-def no_handshake_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Keep ZeroMQ from closing a connection only because its handshake takes long."""
-    options = (*INBOUND_OPTIONS, (zmq.HANDSHAKE_IVL, 600_000))
-    monkeypatch.setattr("crdtpubsub._transport.zmq.INBOUND_OPTIONS", options)
+def link(make):
+    """Return a transport, another one that it has dialled, and the endpoint of that one."""
+    a, b = make(), make()
+    return a, b, connect(a, b.bind(ANY))

@@ -1,7 +1,5 @@
 """Endpoint parsing: common spellings are accepted, and errors name the broken rule."""
 
-from typing import Any
-
 import pytest
 
 from crdtpubsub import ConfigError, Node
@@ -38,7 +36,7 @@ from crdtpubsub._transport.endpoints import (
         ("ipc://@name", "ipc://@name"),
     ],
 )
-def test_shorthand_endpoints_are_completed(typed: str, meant: str) -> None:
+def test_shorthand_endpoints_are_completed(typed, meant):
     assert read_endpoint(typed, "x") == meant
     assert read_endpoint(meant, "x") == meant
 
@@ -78,7 +76,7 @@ def test_shorthand_endpoints_are_completed(typed: str, meant: str) -> None:
         (None, "must be a str"),
     ],
 )
-def test_invalid_endpoints_are_refused_with_the_rule(typed: Any, why: str) -> None:
+def test_invalid_endpoints_are_refused_with_the_rule(typed, why):
     with pytest.raises(ConfigError) as caught:
         read_endpoint(typed, "advertise")
     text = str(caught.value)
@@ -105,20 +103,20 @@ def test_endpoint_with_a_login_is_rejected_without_its_password(typed):
         ("tcp://127.0.0.1:0", "tcp://127.0.0.1:0"),
     ],
 )
-def test_bind_accepts_port_ranges(typed: str, meant: str) -> None:
+def test_bind_accepts_port_ranges(typed, meant):
     assert read_endpoint(typed, "bind", listen=True) == meant
     assert read_endpoint(meant, "bind", listen=True) == meant
 
 
 @pytest.mark.parametrize("ports", ["7431-7400", "0-7400", "7400-70000", "7400-", "-7400", "1-2-3"])
-def test_descending_port_range_is_rejected(ports: str) -> None:
+def test_descending_port_range_is_rejected(ports):
     with pytest.raises(PortError, match=r"^bind must be "):
         read_endpoint(f"tcp://127.0.0.1:{ports}", "bind", listen=True)
     with pytest.raises(ConfigError, match=r"^each seed must be "):
         Node(seeds=[f"tcp://127.0.0.1:{ports}"])
 
 
-def test_port_ranges_and_stars_are_resolved() -> None:
+def test_port_ranges_and_stars_are_resolved():
     assert [*each_port("tcp://[::1]:7400-7402")] == [f"tcp://[::1]:{n}" for n in (7400, 7401, 7402)]
     for one in ("tcp://h:7400", "tcp://h:*", "ipc:///a:1-2"):
         assert [*each_port(one)] == [one]
@@ -145,7 +143,7 @@ def test_port_ranges_and_stars_are_resolved() -> None:
         ("tcp://lo:1", False),
     ],
 )
-def test_node_is_open_unless_its_whole_host_is_loopback(endpoint: str, local: bool) -> None:
+def test_node_is_open_unless_its_whole_host_is_loopback(endpoint, local):
     assert is_loopback_or_path(endpoint) is local
     if local:
         Node(endpoint)
@@ -155,7 +153,7 @@ def test_node_is_open_unless_its_whole_host_is_loopback(endpoint: str, local: bo
 
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "0", "*", "[::]", "[::0]"])
-def test_all_addresses_of_a_host_are_no_address_to_dial(host: str) -> None:
+def test_all_addresses_of_a_host_are_no_address_to_dial(host):
     assert is_everywhere(f"tcp://{host}:7400")
     with pytest.raises(ConfigError, match=r"add advertise="):
         Node(f"tcp://{host}:7400", insecure=True)
@@ -178,17 +176,17 @@ def test_all_addresses_of_a_host_are_no_address_to_dial(host: str) -> None:
         (" \n", []),
     ],
 )
-def test_several_seeds_in_one_text(text: str, seeds: list[str]) -> None:
+def test_several_seeds_in_one_text(text, seeds):
     assert split_seeds(text) == seeds
 
 
-def test_seeds_of_a_node() -> None:
+def test_seeds_of_a_node():
     assert read_seeds(["a:1,b:2", "DNS://c:3"]) == ("tcp://a:1", "tcp://b:2", "dns://c:3")
     with pytest.raises(ConfigError, match=r"^each seed must be .*got 'dns://c': the port is miss"):
         read_seeds(["dns://c"])
 
 
-def test_address_that_leads_to_this_host_only_is_reported() -> None:
+def test_address_that_leads_to_this_host_only_is_reported():
     text = only_this_host("tcp://fleet1:7400", "tcp://127.0.1.1:7400")
     assert "tcp://fleet1:7400 resolves to tcp://127.0.1.1:7400" in text
     assert "bind to tcp://0.0.0.0:7400" in text

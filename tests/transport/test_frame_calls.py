@@ -5,7 +5,9 @@ import subprocess
 import sys
 import threading
 import time
+from importlib.util import module_from_spec
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 import zmq
@@ -14,7 +16,18 @@ from crdtpubsub._transport import frame_calls as module
 from crdtpubsub._transport.frame_calls import frame_calls
 from tests.support.systems import needs_linux
 
-each_way = pytest.mark.parametrize("calls_of", [frame_calls, module._PyzmqCalls])
+
+def calls_without_ctypes():
+    """Return what the module chooses in a Python that lacks ctypes: the calls of pyzmq."""
+    copy = module_from_spec(module.__spec__)
+    with patch.dict(sys.modules, ctypes=None):
+        module.__spec__.loader.exec_module(copy)
+    return copy.frame_calls
+
+
+each_way = pytest.mark.parametrize(
+    "calls_of", [frame_calls, calls_without_ctypes()], ids=["libzmq", "pyzmq"]
+)
 
 
 @pytest.fixture
@@ -51,11 +64,6 @@ def test_closed_socket_raises(pair, calls_of):
         calls.send(b"x")
     with pytest.raises(zmq.ZMQError):
         calls.receive()
-
-
-def test_python_without_ctypes_uses_pyzmq(monkeypatch):
-    monkeypatch.setitem(sys.modules, "ctypes", None)
-    assert module._choose_calls() is module._PyzmqCalls
 
 
 @needs_linux("LD_PRELOAD")
@@ -102,10 +110,9 @@ def test_large_frames_release_the_gil_unless_that_was_costly_of_late(pair, monke
 
     def releasing_send(*_):
         clock[0] += costs_s.pop(0)
-        return True
 
     monkeypatch.setattr(module, "monotonic", lambda: clock[0])
-    monkeypatch.setattr(module._PyzmqCalls, "send", releasing_send)
+    monkeypatch.setattr(zmq.Socket, "send", releasing_send)
     frames = [bytes([number]) * module.RELEASING_BYTES for number in range(4)]
     assert all(map(sender.send, frames[:3]))
     clock[0] += module.KEEPING_S

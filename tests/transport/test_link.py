@@ -2,7 +2,6 @@
 
 import errno
 from math import inf
-from typing import Final
 
 import zmq
 
@@ -20,11 +19,11 @@ from crdtpubsub._transport.link import (
 )
 from crdtpubsub._transport.options import HANDSHAKE_S
 
-HERE: Final = "tcp://127.0.0.1:1"
-CUT_SHORT: Final = 32  # EPIPE
+HERE = "tcp://127.0.0.1:1"
+CUT_SHORT = 32  # EPIPE
 
 
-def test_every_key_is_tried_before_the_delay_doubles() -> None:
+def test_every_key_is_tried_before_the_delay_doubles():
     retries = Retries(3)
     now_s, waits, keys = 0.0, [], []
     for _ in range(30):
@@ -44,7 +43,7 @@ def test_every_key_is_tried_before_the_delay_doubles() -> None:
         assert 0.8 * wanted_s - 1e-6 <= wait_s <= 1.2 * wanted_s + 1e-6
 
 
-def test_last_working_key_is_tried_first() -> None:
+def test_last_working_key_is_tried_first():
     retries = Retries(2)
     assert retries.key(HERE) == 0
     assert retries.failed(HERE, 0.0) == 0
@@ -57,21 +56,19 @@ def test_last_working_key_is_tried_first() -> None:
     assert retries.key(HERE) == 0, "the other one, at once"
     retries.worked(HERE)
     assert retries.key(HERE) == 0
-    assert retries._working_keys == {}
 
 
-def test_finished_retries_are_forgotten_and_bounded() -> None:
+def test_finished_retries_are_forgotten_and_bounded():
     retries = Retries(2)
     for number in range(link_module.REMEMBERED_MAX + 10):
         retries.failed(f"tcp://h:{number}", 0.0)
         retries.worked(f"tcp://h:{number}")
-    assert len(retries._working_keys) == link_module.REMEMBERED_MAX
-    assert retries._failing == {}
+    assert [retries.key(f"tcp://h:{number}") for number in (9, 10)] == [0, 1]
     assert len(retries.due(1.0)) == 0
     assert retries.due_at == []
 
 
-def test_forgotten_endpoint_is_not_dialled() -> None:
+def test_forgotten_endpoint_is_not_dialled():
     retries = Retries(1)
     retries.failed(HERE, 0.0)
     retries.forget(HERE)
@@ -79,7 +76,7 @@ def test_forgotten_endpoint_is_not_dialled() -> None:
     assert retries.next_at() == inf
 
 
-def test_single_disconnect_is_no_wrong_secret() -> None:
+def test_single_disconnect_is_no_wrong_secret():
     assert why_outbound(ABORTED, CUT_SHORT, 0, Credential.SECRET) is None
     assert why_outbound(ABORTED, CUT_SHORT, 1, Credential.SECRET) is None
     assert "the secret differs" in str(why_outbound(ABORTED, CUT_SHORT, 2, Credential.SECRET))
@@ -87,7 +84,7 @@ def test_single_disconnect_is_no_wrong_secret() -> None:
     assert "the secret differs" in str(why_outbound(auth, 400, 1, Credential.SECRET))
 
 
-def test_handshake_that_either_side_may_have_timed_out_is_no_rejection() -> None:
+def test_handshake_that_either_side_may_have_timed_out_is_no_rejection():
     link, auth, counts = DialledSocket(HERE, HERE), int(zmq.EVENT_HANDSHAKE_FAILED_AUTH), []
     for event, value, after_s in [
         (ABORTED, CUT_SHORT, 0.1),
@@ -108,17 +105,17 @@ def test_handshake_that_either_side_may_have_timed_out_is_no_rejection() -> None
 class Dialled(DialledSocket):
     """A link without sockets."""
 
-    def __init__(self) -> None:
+    def __init__(self):
         super().__init__(HERE, HERE)
         self.eager_until_s = EAGER_S  # made at 0
         self.dialled = True
         self.again = 0
 
-    def dial_again(self) -> None:
+    def dial_again(self):
         self.again += 1
 
 
-def test_refused_connection_is_retried_quickly_for_a_while() -> None:
+def test_refused_connection_is_retried_quickly_for_a_while():
     eager, link = EarlyDials(), Dialled()
     now_s = 0.0
     eager.refused(link, now_s)
@@ -134,7 +131,7 @@ def test_refused_connection_is_retried_quickly_for_a_while() -> None:
     assert link.again > 10
 
 
-def test_no_quick_retry_when_connected_refused_or_late() -> None:
+def test_no_quick_retry_when_connected_refused_or_late():
     for spoil in ("connected", "eager_until_s", "late"):
         eager, link = EarlyDials(), Dialled()
         eager.refused(link, 0.0)

@@ -15,21 +15,25 @@ from crdtpubsub import ConfigError, Node
 from crdtpubsub._transport import CurveSecurity
 from crdtpubsub._transport.security import SECRET_CHARS_MIN
 from crdtpubsub.cli.__main__ import main
-from tests.contract.helpers import OTHER, SECRET
 from tests.support.coroutines import async_test
 from tests.support.internals import core_of, runtime_of
 from tests.support.nodes import until
 from tests.support.systems import needs_unix
+from tests.transport.helpers import keys_of
+
+SECRET = "tr0ub4dor&3 is not a good one"
+OTHER = "correct horse battery staple"
+THIRD = "0123456789abcdef"
 
 
-def test_key_derivation_is_stable() -> None:
+def test_key_derivation_is_stable():
     """Another derivation would lock out every node of another version: a wire change."""
-    keys = CurveSecurity("0123456789abcdef")._keys[0]
+    keys = keys_of(THIRD)
     assert keys.server_public == b"MAtLz.87XM/KFk4@v=[Y4]i(u:!%7Yq1iTCd5vjU"
     assert keys.client_public == b"LMe+7h5?#R6siI=H}-=WxN7$]eP98XNe-C4hh0B["
 
 
-def test_each_secret_counts_once() -> None:
+def test_each_secret_counts_once():
     assert CurveSecurity([SECRET, OTHER, SECRET]).keys == 2
     assert CurveSecurity((SECRET,)).keys == 1
 
@@ -55,7 +59,7 @@ def test_keygen_leaves_the_mode_of_a_pipe(tmp_path):
     assert stat.S_IMODE(path.stat().st_mode) == 0o644
 
 
-def test_keygen_prints_a_valid_secret(capsys: pytest.CaptureFixture[str]) -> None:
+def test_keygen_prints_a_valid_secret(capsys):
     assert main(["keygen"]) == 0
     plain = capsys.readouterr()
     assert main(["keygen", "--json"]) == 0
@@ -70,10 +74,10 @@ def test_keygen_prints_a_valid_secret(capsys: pytest.CaptureFixture[str]) -> Non
     assert CurveSecurity([first, second]).keys == 2
 
 
-def strings_of(root: object) -> set[str | bytes]:
+def strings_of(root):
     """Every str and bytes that objects of ours hold, however deep."""
-    found: set[str | bytes] = set()
-    seen: set[int] = set()
+    found = set()
+    seen = set()
     todo = [root]
     while todo:
         thing = todo.pop()
@@ -98,18 +102,18 @@ def strings_of(root: object) -> set[str | bytes]:
 
 @pytest.mark.slow
 @pytest.mark.net
-def test_nothing_of_a_secret_is_shown_or_kept(caplog: pytest.LogCaptureFixture) -> None:
+def test_nothing_of_a_secret_is_shown_or_kept(caplog):
     """In a repr, a log of any level, an error, a statistic; nor held once the keys are made."""
-    shown: list[str] = []
-    held: set[str | bytes] = set()
+    shown = []
+    held = set()
 
     @async_test
-    async def scenario() -> None:
+    async def scenario():
         async with (
             Node(name="a", secret=[SECRET, OTHER]) as a,
             Node(name="b", secret=[OTHER, SECRET], seeds=[a.endpoint]) as b,
-            Node(name="c", secret="0123456789abcdef", seeds=[a.endpoint, b.endpoint]) as c,
-            Node(name="d", seeds=[a.endpoint, b.endpoint, c.endpoint]) as d,
+            Node(secret=THIRD, seeds=[a.endpoint, b.endpoint], wait_for_peers=False) as c,
+            Node(seeds=[a.endpoint, b.endpoint, c.endpoint], wait_for_peers=False) as d,
         ):
             await until(lambda: sum(p.linked for p in b.peers()) == 1)
             await until(lambda: c.stats().counters.get("noted_handshake_failed", 0) >= 2)
@@ -142,14 +146,14 @@ def test_nothing_of_a_secret_is_shown_or_kept(caplog: pytest.LogCaptureFixture) 
     shown.extend(str(record.__dict__) for record in caplog.records)
     shown.extend(thread.name for thread in threading.enumerate())
     assert caplog.messages
-    keys = [k for s in (SECRET, OTHER, "0123456789abcdef") for k in CurveSecurity(s)._keys]
+    keys = [*map(keys_of, (SECRET, OTHER, THIRD))]
     assert keys[0].client_secret in held, "the search finds what is there"
-    for secret in (SECRET, OTHER, "0123456789abcdef"):
+    for secret in (SECRET, OTHER, THIRD):
         assert secret not in held
         assert secret.encode() not in held
         assert not [text for text in held if secret in str(text)]
         assert not [text for text in shown if secret in text]
     for key in keys:
-        for made in (key.server_secret, key.client_secret, key.server_public, key.client_public):
+        for made in vars(key).values():
             assert not [text for text in shown if made.decode() in text or repr(made) in text]
     assert repr(CurveSecurity([SECRET, OTHER])) == "CurveSecurity(2 secrets)"

@@ -4,27 +4,26 @@ import asyncio
 import random
 import threading
 import time
-from collections.abc import Iterator
 from contextlib import contextmanager
 
 import pytest
 
-from crdtpubsub._transport import FRAME_BYTES_MAX, Connected, FrameIn, TransportEvent, ZmqTransport
+from crdtpubsub._transport import FRAME_BYTES_MAX, FrameIn
 from tests.support.coroutines import async_test
 from tests.support.internals import core_of
 from tests.support.nodes import WAIT_S, nodes, until
-from tests.transport.helpers import ANY, Make, fill, poll_until
+from tests.transport.helpers import ANY, connect, fill, poll_until
 
 pytestmark = pytest.mark.net
 
 
 @contextmanager
-def polled(transport: ZmqTransport) -> Iterator[list[TransportEvent]]:
+def polled(transport):
     """Poll the transport from another thread with long timeouts, and collect its events."""
-    seen: list[TransportEvent] = []
+    seen = []
     over = threading.Event()
 
-    def live() -> None:
+    def live():
         while not over.is_set():
             seen.extend(transport.poll(WAIT_S))
 
@@ -38,7 +37,7 @@ def polled(transport: ZmqTransport) -> Iterator[list[TransportEvent]]:
         thread.join()
 
 
-def sent(transport: ZmqTransport, endpoint: str, frame: bytes) -> bool:
+def sent(transport, endpoint, frame):
     """Try until the owner is asleep."""
     deadline_s = time.monotonic() + WAIT_S
     while not transport.send_asleep(endpoint, frame):
@@ -48,11 +47,9 @@ def sent(transport: ZmqTransport, endpoint: str, frame: bytes) -> bool:
     return True
 
 
-def test_sending_while_the_owner_sleeps_does_not_wake_it(make: Make) -> None:
+def test_sending_while_the_owner_sleeps_does_not_wake_it(make):
     a, b = make(), make()
-    there = b.bind(ANY)
-    a.connect(there)
-    poll_until(a, Connected(there))
+    there = connect(a, b.bind(ANY))
     assert not a.send_asleep(there, b"the owner is here, and awake")
     with polled(a) as seen:
         frames = [b"%d" % n for n in range(50)]
@@ -65,11 +62,9 @@ def test_sending_while_the_owner_sleeps_does_not_wake_it(make: Make) -> None:
     assert a.stats["frames_out"] == len(frames)
 
 
-def test_a_link_without_room_is_left_to_the_owner(make: Make) -> None:
+def test_a_link_without_room_is_left_to_the_owner(make):
     a, b = make(), make()
-    there = b.bind(ANY)
-    a.connect(there)
-    poll_until(a, Connected(there))
+    there = connect(a, b.bind(ANY))
     fill(a, there, b"x" * 100_000)
     with polled(a):
         for _ in range(20):
@@ -77,7 +72,7 @@ def test_a_link_without_room_is_left_to_the_owner(make: Make) -> None:
 
 
 @async_test
-async def test_messages_keep_their_order_whichever_thread_sends_them() -> None:
+async def test_messages_keep_their_order_whichever_thread_sends_them():
     """Pauses of all lengths: alone, in pairs, in streams; with joins in between."""
     rng = random.Random(9)
     rounds, expected = 600, 0
@@ -100,7 +95,7 @@ async def test_messages_keep_their_order_whichever_thread_sends_them() -> None:
 
 
 @async_test
-async def test_publish_on_a_quiet_node_does_not_wake_its_io_thread() -> None:
+async def test_publish_on_a_quiet_node_does_not_wake_its_io_thread():
     async with nodes(2) as (node, other):
         reader = await other.subscribe("room")
         await node.wait_for("room", 1, timeout=WAIT_S)

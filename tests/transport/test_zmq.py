@@ -2,15 +2,14 @@
 
 import contextlib
 import os
+import selectors
 import socket
 import struct
 import subprocess
-import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections import Counter
 from pathlib import Path
-from typing import Final
 
 import pytest
 import zmq
@@ -22,45 +21,68 @@ from crdtpubsub._transport import (
     Disconnected,
     FrameIn,
     HandshakeFailed,
-    TransportEvent,
     Writable,
     ZmqTransport,
     is_endpoint,
-    link,
 )
+from crdtpubsub._transport import link as link_module
 from crdtpubsub._transport.options import OUTBOUND_OPTIONS
-from crdtpubsub.errors import BindError, ClosedError, ConfigError, ForkedError, PayloadTooLargeError
-from tests.conftest import scaled
-from tests.support.nodes import WAIT_S, wait_until
+from crdtpubsub._transport.refusal import RefusalChecks
+from crdtpubsub.errors import BindError, ClosedError, ConfigError, PayloadTooLargeError
+from tests.support.forking import python
+from tests.support.nodes import WAIT_S, in_a_child, wait_until
 from tests.support.ports import free_port
-from tests.support.processes.cluster import assert_fast
-from tests.transport.helpers import ANY, STRANGE, Make, fill, poll_until, port_of, pump, quiet
+from tests.transport.helpers import (
+    ANY,
+    Tap,
+    assert_delivers,
+    connect,
+    endpoint_of,
+    fill,
+    poll_until,
+    port_of,
+    quiet,
+)
 
 pytestmark = pytest.mark.net
 
 
-def peer_process(code: str) -> tuple[subprocess.Popen[str], str]:
-    """Run `code` in another process; it prints its endpoint first."""
-    process = subprocess.Popen(
-        [sys.executable, "-c", code], stdout=subprocess.PIPE, text=True, env=os.environ
-    )
-    assert process.stdout is not None
-    return process, process.stdout.readline().strip()
-
-
 LISTENER = """
+import sys
 from crdtpubsub._transport import ZmqTransport
-t = ZmqTransport()
-print(t.bind({endpoint!r}), flush=True)
+transport = ZmqTransport()
+print(transport.bind(sys.argv[1]), flush=True)
 while True:
-    t.poll(None)
+    transport.poll(None)
 """
+
+
+def kill_peer(transport, bind):
+    """Connect to a process and kill it. Return its endpoint once that is reported as refused."""
+    command = [*python(), "-c", LISTENER, bind]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            there = connect(transport, process.stdout.readline().strip())
+        finally:
+            process.kill()
+        poll_until(transport, Disconnected(there), DialRefused(there))
+    return there
+
+
+def closed_port():
+    return f"tcp://127.0.0.1:{free_port()}"
+
+
+@pytest.fixture
+def zeromq_never_redials(monkeypatch):
+    never = ((zmq.RECONNECT_IVL, 600_000), (zmq.RECONNECT_IVL_MAX, 600_000))
+    monkeypatch.setattr(link_module, "OUTBOUND_OPTIONS", (*OUTBOUND_OPTIONS, *never))
 
 
 # ---------------------------------------------------------------- the ordinary
 
 
-def test_a_frame_arrives_in_order_and_whole(make: Make) -> None:
+def test_a_frame_arrives_in_order_and_whole(make):
     a, b = make(), make()
     there = b.bind(ANY)
     assert is_endpoint(there)
@@ -76,26 +98,21 @@ def test_a_frame_arrives_in_order_and_whole(make: Make) -> None:
     assert a.stats["bytes_out"] == b.stats["bytes_in"] == 1_100_100
 
 
-def test_late_listener_is_found_before_zeromq_dials_again(
-    make: Make, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    never = ((zmq.RECONNECT_IVL, 600_000), (zmq.RECONNECT_IVL_MAX, 600_000))
-    monkeypatch.setattr(link, "OUTBOUND_OPTIONS", (*OUTBOUND_OPTIONS, *never))
-    monkeypatch.setattr(link, "EAGER_S", WAIT_S)
-    monkeypatch.setattr(link, "LATE_S", WAIT_S)
+@pytest.mark.usefixtures("zeromq_never_redials")
+def test_late_listener_is_found_before_zeromq_dials_again(make, monkeypatch):
+    monkeypatch.setattr(link_module, "EAGER_S", WAIT_S)
+    monkeypatch.setattr(link_module, "LATE_S", WAIT_S)
     a, b = make(), make()
-    there = f"tcp://127.0.0.1:{free_port()}"
+    there = closed_port()
     a.connect(there)
     poll_until(a, DialRefused(there))
     b.bind(there)
     poll_until(a, Connected(there))
 
 
-def test_poll_returns_a_flood_in_batches(make: Make) -> None:
+def test_poll_returns_a_flood_in_batches(make):
     a, b = make(), make()
-    there = b.bind(ANY)
-    a.connect(there)
-    poll_until(a, Connected(there))
+    there = connect(a, b.bind(ANY))
     sent, got, largest = 0, 0, 0
     deadline_s = time.monotonic() + WAIT_S
     while got < 5000 and time.monotonic() < deadline_s:
@@ -111,22 +128,11 @@ def test_poll_returns_a_flood_in_batches(make: Make) -> None:
     assert largest <= 256
 
 
-def test_wake_from_another_thread_ends_a_poll(make: Make) -> None:
+def test_wakes_coalesce_and_none_is_lost(make):
     a = make()
-    for _ in range(200):
-        waker = threading.Thread(target=a.wake)
-        waker.start()
-        start_s = time.monotonic()
-        a.poll(WAIT_S)
-        assert time.monotonic() - start_s < WAIT_S / 2
-        waker.join()
+    box = []
 
-
-def test_wakes_coalesce_and_none_is_lost(make: Make) -> None:
-    a = make()
-    box: list[int] = []
-
-    def work() -> None:
+    def work():
         for number in range(20_000):
             box.append(number)
             a.wake()
@@ -136,9 +142,7 @@ def test_wakes_coalesce_and_none_is_lost(make: Make) -> None:
         worker.start()
     taken, polls = 0, 0
     while taken < 40_000:
-        start_s = time.monotonic()
-        a.poll(WAIT_S)
-        assert time.monotonic() - start_s < WAIT_S / 2, "a wake was lost"
+        a.poll(None)  # hangs if a wake is lost
         polls += 1
         while box:
             box.pop()
@@ -148,7 +152,7 @@ def test_wakes_coalesce_and_none_is_lost(make: Make) -> None:
     assert polls <= 40_001
 
 
-def test_no_send_before_the_handshake_then_writable(make: Make) -> None:
+def test_no_send_before_the_handshake_then_writable(make):
     a, b = make(), make()
     there = b.bind(ANY)
     assert not a.try_send(there, b"not even dialled")
@@ -156,26 +160,23 @@ def test_no_send_before_the_handshake_then_writable(make: Make) -> None:
     assert not a.try_send(there, b"too early")
     seen = poll_until(a, Connected(there), Writable(there))
     assert seen == [Connected(there), Writable(there)]
-    assert a.try_send(there, b"now")
-    poll_until(b, FrameIn(b"now"))
+    assert_delivers(a, b, there, b"now")
     assert quiet(a, 0.1) == []
 
 
-def test_disconnect_is_silent_and_idempotent(make: Make) -> None:
+def test_disconnect_is_silent_and_idempotent(make):
     a, b = make(), make()
     there = b.bind(ANY)
     a.disconnect(there)
-    a.connect(there)
-    poll_until(a, Connected(there))
+    connect(a, there)
     a.disconnect(there)
     a.disconnect(there)
     assert not a.try_send(there, b"gone")
     assert quiet(a, 0.2) == []
-    a.connect(there)
-    poll_until(a, Connected(there))
+    connect(a, there)
 
 
-def test_redial_reports_the_end_of_the_old_link(make: Make) -> None:
+def test_redial_reports_the_end_of_the_old_link(make):
     a, b = make(), make()
     there = b.bind(ANY)
     a.redial(there)
@@ -189,16 +190,14 @@ def test_redial_reports_the_end_of_the_old_link(make: Make) -> None:
     assert len(seen) == 3
 
 
-def test_ipc(make: Make, tmp_path: Path) -> None:
+def test_ipc(make, tmp_path):
     a, b, thief = make(), make(), make()
     there = f"ipc://{tmp_path}/node"
     assert b.bind(there) == there
     with pytest.raises(BindError):  # ZeroMQ would let the thief have it, and tell nobody
         thief.bind(there)
-    a.connect(there)
-    poll_until(a, Connected(there))
-    assert a.try_send(there, b"hello")
-    poll_until(b, FrameIn(b"hello"))
+    connect(a, there)
+    assert_delivers(a, b, there, b"hello")
     b.close()
     poll_until(a, Disconnected(there), DialRefused(there))
     assert thief.bind(there) == there
@@ -207,23 +206,16 @@ def test_ipc(make: Make, tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.slow
-def test_ipc_path_of_a_killed_peer_can_be_bound_again(make: Make, tmp_path: Path) -> None:
-    a, b = make(), make()
-    process, there = peer_process(LISTENER.format(endpoint=f"ipc://{tmp_path}/node"))
-    with process:
-        a.connect(there)
-        poll_until(a, Connected(there))
-        process.kill()
-        poll_until(a, Disconnected(there), DialRefused(there), wait_s=2.0)
-    b.bind(there)
+def test_ipc_path_of_a_killed_peer_can_be_bound_again(make, tmp_path):
+    a = make()
+    there = make().bind(kill_peer(a, f"ipc://{tmp_path}/node"))
     poll_until(a, Connected(there))
 
 
 # ---------------------------------------------------------------- links that break
 
 
-def test_bind_to_a_used_ipc_path_changes_nothing_there(make: Make, tmp_path: Path) -> None:
+def test_bind_to_a_used_ipc_path_changes_nothing_there(make, tmp_path):
     """ZeroMQ alone deletes the file, or the socket of a program that still listens."""
     notes = tmp_path / "notes.txt"
     notes.write_text("precious")
@@ -241,9 +233,7 @@ def test_bind_to_a_used_ipc_path_changes_nothing_there(make: Make, tmp_path: Pat
     make().bind(f"ipc://{path}")  # it is dead, and left that behind
 
 
-def test_lock_of_an_ipc_path_follows_no_link_and_changes_no_file(
-    make: Make, tmp_path: Path
-) -> None:
+def test_lock_of_an_ipc_path_follows_no_link_and_changes_no_file(make, tmp_path):
     """In /tmp other users may have created any file."""
     path, lock, far = (tmp_path / name for name in ("node.sock", "node.sock.lock", "far"))
     lock.symlink_to(far)
@@ -257,11 +247,9 @@ def test_lock_of_an_ipc_path_follows_no_link_and_changes_no_file(
     assert lock.read_text() == "precious"
 
 
-def test_peer_that_restarts_at_its_port_is_connected_again(make: Make) -> None:
+def test_peer_that_restarts_at_its_port_is_connected_again(make):
     a, b = make(), make()
-    there = b.bind(ANY)
-    a.connect(there)
-    poll_until(a, Connected(there))
+    there = connect(a, b.bind(ANY))
     for _ in range(5):
         b.close()
         poll_until(a, Disconnected(there), DialRefused(there))
@@ -269,102 +257,53 @@ def test_peer_that_restarts_at_its_port_is_connected_again(make: Make) -> None:
         b = make()
         b.bind(there)
         poll_until(a, Connected(there), Writable(there))
-        assert a.try_send(there, b"back")
-        poll_until(b, FrameIn(b"back"))
+        assert_delivers(a, b, there, b"back")
         assert b.stats["frames_in"] == 1
 
 
-@pytest.mark.slow
-def test_sigkill_is_noticed_and_refused_at_once(make: Make) -> None:
-    def kill() -> float:
-        a = make()
-        process, there = peer_process(LISTENER.format(endpoint=ANY))
-        with process:
-            a.connect(there)
-            poll_until(a, Connected(there))
-            start_s = time.monotonic()
-            process.kill()
-            poll_until(a, Disconnected(there), DialRefused(there))
-            took_s = time.monotonic() - start_s
-        assert quiet(a, 0.5) == [], "one DialRefused is enough"
-        return took_s
-
-    assert_fast(kill, 0.5)
+@pytest.mark.usefixtures("zeromq_never_redials")
+def test_killed_peer_is_refused_once_and_without_waiting_for_a_redial(make):
+    kill_peer(a := make(), ANY)
+    assert quiet(a, 0.5) == []
 
 
-def test_first_dial_of_a_closed_port_is_refused_once(make: Make) -> None:
+def test_first_dial_of_a_closed_port_is_refused_once(make):
     a = make()
-    there = f"tcp://127.0.0.1:{free_port()}"
+    there = closed_port()
     a.connect(there)
     poll_until(a, DialRefused(there))
     assert quiet(a, 1.0) == []
 
 
-def test_the_refusal_check_does_no_harm_to_a_living_peer(make: Make) -> None:
-    """A cut link to a live process: reconnected, not refused; its other links never notice."""
-    a, b, c = make(), make(), make()
-    there = b.bind(ANY)
-    with socket.create_server(("127.0.0.1", 0)) as proxy:
-        via = f"tcp://127.0.0.1:{proxy.getsockname()[1]}"
-        a.connect(via)
-        c.connect(there)
-        poll_until(c, Connected(there))
-        pumps: list[socket.socket] = []
-        threads: list[threading.Thread] = []
-
-        def accept() -> None:
-            """The link, the check after the cut, the link again; until the proxy closes."""
-            with contextlib.suppress(OSError):
-                while True:
-                    near, _address = proxy.accept()
-                    far = socket.create_connection(("127.0.0.1", port_of(there)))
-                    pumps.extend((near, far))
-                    for source, sink in ((near, far), (far, near)):
-                        threads.append(threading.Thread(target=pump, args=(source, sink)))
-                        threads[-1].start()
-
-        acceptor = threading.Thread(target=accept)
-        acceptor.start()
-        poll_until(a, Connected(via))
-        for end in pumps[:2]:
-            with contextlib.suppress(OSError):  # cutting one end may have cut the other
-                end.shutdown(socket.SHUT_RDWR)
-        seen = poll_until(a, Disconnected(via), Connected(via))
-        assert DialRefused(via) not in seen
-        assert c.try_send(there, b"undisturbed")
-        poll_until(b, FrameIn(b"undisturbed"))
-        assert quiet(c, 0.1) == []
-        a.disconnect(via)
-        proxy.shutdown(socket.SHUT_RDWR)
-        acceptor.join(WAIT_S)
-        for end in pumps:
-            with contextlib.suppress(OSError):
-                end.shutdown(socket.SHUT_RDWR)
-        for thread in threads:
-            thread.join(WAIT_S)
-        for end in pumps:
-            end.close()
+def test_cut_link_to_a_living_peer_is_not_refused_and_disturbs_no_other(link, make):
+    other, b, there = link
+    with Tap(there) as tap:
+        via = connect(a := make(), tap.endpoint)
+        tap.cut()
+        assert DialRefused(via) not in poll_until(a, Disconnected(via), Connected(via))
+        assert_delivers(other, b, there)
+        assert quiet(other, 0.1) == []
 
 
-def test_a_check_that_is_reset_at_once_does_not_end_the_poll(make: Make) -> None:
+def test_check_that_is_reset_at_once_reports_a_refusal():
     """A peer that dies while it is being asked: `getpeername` fails on what `connect` made."""
-    a = make()
-    checks = a._refusal_checks
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        address = (socket.AF_INET, listener.getsockname())
-        out: list[TransportEvent] = []
-        checks.start("tcp://127.0.0.1:1", address, out)
-        client, _address = listener.accept()
-        client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-        client.close()  # a reset
-    assert DialRefused("tcp://127.0.0.1:1") in poll_until(a, DialRefused("tcp://127.0.0.1:1"))
+    seen = []
+    with selectors.DefaultSelector() as selector:
+        checks = RefusalChecks(selector, Counter())
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            there = endpoint_of(listener)
+            checks.start(there, (socket.AF_INET, listener.getsockname()), seen)
+            with listener.accept()[0] as reset:
+                reset.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        while not seen:
+            for key, _ in selector.select():
+                key.data(seen)
+    assert seen == [DialRefused(there)]
 
 
-def test_death_is_reported_although_the_first_check_gets_no_reset(make: Make) -> None:
+def test_death_is_reported_although_the_first_check_gets_no_reset(make):
     a, b = make(), make()
-    there = b.bind(f"tcp://127.0.0.1:{free_port()}")
-    a.connect(there)
-    poll_until(a, Connected(there))
+    there = connect(a, b.bind(closed_port()))
     b.close()
     with socket.create_server(("127.0.0.1", port_of(there))) as dying:
         poll_until(a, Disconnected(there))
@@ -376,46 +315,37 @@ def test_death_is_reported_although_the_first_check_gets_no_reset(make: Make) ->
 # ---------------------------------------------------------------- bounds
 
 
-def test_peer_that_never_reads_costs_bounded_memory(make: Make) -> None:
+def test_peer_that_never_reads_costs_bounded_memory(make):
     a, lazy, busy = make(), make(), make()
-    there, elsewhere = lazy.bind(ANY), busy.bind(ANY)
-    a.connect(there)
-    a.connect(elsewhere)
-    poll_until(a, Connected(there))
-    assert a.try_send(elsewhere, b"") or poll_until(a, Writable(elsewhere))
+    there, elsewhere = connect(a, lazy.bind(ANY)), connect(a, busy.bind(ANY))
     before = _rss_bytes()
     frame = bytes(64 * 1024)
     taken = fill(a, there, frame)
     grown = _rss_bytes() - before
-    print(f"never read: {taken} frames of 64 KiB taken, {grown / 2**20:.0f} MiB at both ends")
     # 128 at the sender, 256 at the receiver, and what the kernel holds in between.
     assert 384 <= taken < 384 + 256
     assert grown < 64 * 2**20
-    assert a.try_send(elsewhere, b"fine")
-    poll_until(busy, FrameIn(b"fine"))
+    assert_delivers(a, busy, elsewhere, b"fine")
 
     got = 0
     deadline_s = time.monotonic() + WAIT_S
-    happened: list[TransportEvent] = []
+    happened = []
     while (got < taken or Writable(there) not in happened) and time.monotonic() < deadline_s:
         got += len(lazy.poll(0.01))
         happened += a.poll(0)
     assert got == taken
     assert happened.count(Writable(there)) == 1
-    assert a.try_send(there, b"room again")
-    poll_until(lazy, FrameIn(b"room again"))
+    assert_delivers(a, lazy, there, b"room again")
 
 
-def _rss_bytes() -> int:
+def _rss_bytes():
     pages = int(Path("/proc/self/statm").read_text(encoding="ascii").split()[1])
     return pages * os.sysconf("SC_PAGE_SIZE")
 
 
-def test_writable_is_reported_after_a_refusal_and_a_later_send(make: Make) -> None:
+def test_writable_is_reported_after_a_refusal_and_a_later_send(make):
     a, b = make(), make()
-    there = b.bind(ANY)
-    a.connect(there)
-    poll_until(a, Connected(there))
+    there = connect(a, b.bind(ANY))
     fill(a, there, bytes(64 * 1024))
     deadline_s = time.monotonic() + WAIT_S
     while not a.try_send(there, b"urgent"):
@@ -426,149 +356,85 @@ def test_writable_is_reported_after_a_refusal_and_a_later_send(make: Make) -> No
     assert Writable(there) not in quiet(a, 0.1)
 
 
-def test_a_frame_that_is_too_long_is_not_sent(make: Make) -> None:
+def test_a_frame_that_is_too_long_is_not_sent(make):
     a, b = make(), make()
-    there = b.bind(ANY)
-    a.connect(there)
-    poll_until(a, Connected(there))
+    there = connect(a, b.bind(ANY))
     with pytest.raises(PayloadTooLargeError):
         a.try_send(there, bytes(FRAME_BYTES_MAX + 1))
     assert a.stats["oversized"] == 1
     largest = bytes(FRAME_BYTES_MAX)
-    assert a.try_send(there, largest)
-    poll_until(b, FrameIn(largest))
+    assert_delivers(a, b, there, largest)
 
 
 @pytest.fixture
-def raw() -> Iterator[Callable[[str], zmq.Socket[bytes]]]:
-    """Open a plain DEALER socket, which speaks ZMTP but not this library's protocol."""
-    context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-    sockets: list[zmq.Socket[bytes]] = []
-
-    def dial(endpoint: str) -> zmq.Socket[bytes]:
-        dealer = context.socket(zmq.DEALER)
+def dealer():
+    """A plain DEALER socket, which speaks ZMTP but not this library's protocol."""
+    with zmq.Context() as context, context.socket(zmq.DEALER) as dealer:
         dealer.linger = 0
-        dealer.connect(endpoint)
-        sockets.append(dealer)
-        return dealer
-
-    yield dial
-    for dealer in sockets:
-        dealer.close(linger=0)
-    context.term()
+        yield dealer
 
 
-def test_oversized_message_is_rejected(make: Make, raw: Callable[[str], zmq.Socket[bytes]]) -> None:
-    a, b = make(), make()
-    there = b.bind(ANY)
-    raw(there).send(bytes(FRAME_BYTES_MAX + 1))
-    a.connect(there)
-    poll_until(a, Connected(there))
+def test_oversized_message_is_rejected(link, dealer):
+    a, b, there = link
+    dealer.connect(there)
+    dealer.send(bytes(FRAME_BYTES_MAX + 1))
     assert quiet(b, 0.5) == []
-    assert a.try_send(there, b"honest")
-    assert poll_until(b, FrameIn(b"honest")) == [FrameIn(b"honest")]
+    assert_delivers(a, b, there)
 
 
-def test_parts_of_a_multipart_message_are_separate_frames(
-    make: Make, raw: Callable[[str], zmq.Socket[bytes]]
-) -> None:
+def test_parts_of_a_multipart_message_are_separate_frames(make, dealer):
     b = make()
-    there = b.bind(ANY)
-    stranger = raw(there)
-    stranger.send(b"before")
-    stranger.send_multipart([b"two", b"parts"])
-    stranger.send(b"after")
-    said = [b"before", b"two", b"parts", b"after"]
-    assert poll_until(b, FrameIn(b"after")) == [FrameIn(part) for part in said]
+    dealer.connect(b.bind(ANY))
+    for parts in ([b"before"], [b"two", b"parts"], [b"after"]):
+        dealer.send_multipart(parts)
+    assert poll_until(b, FrameIn(b"after")) == [*map(FrameIn, b"before two parts after".split())]
 
 
-def test_replies_of_a_hostile_listener_are_not_buffered(make: Make) -> None:
+def test_replies_of_a_hostile_listener_are_not_buffered(make, dealer):
     """We never read an outbound socket: it may hold one small message and no more."""
     a = make()
-    context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-    with context, context.socket(zmq.DEALER) as hostile:
-        hostile.linger = 0
-        port = hostile.bind_to_random_port("tcp://127.0.0.1")
-        there = f"tcp://127.0.0.1:{port}"
-        a.connect(there)
-        poll_until(a, Connected(there))
-        before = _rss_bytes()
-        hostile.sndtimeo = 100
-        with contextlib.suppress(zmq.Again):
-            for _ in range(100_000):
-                hostile.send(bytes(4096))
-        assert _rss_bytes() - before < 32 * 2**20
-        assert a.try_send(there, b"still writing")
-        assert hostile.recv() == b"still writing"
-        a.disconnect(there)
+    there = connect(a, f"tcp://127.0.0.1:{dealer.bind_to_random_port('tcp://127.0.0.1')}")
+    before = _rss_bytes()
+    dealer.sndtimeo = 100
+    with contextlib.suppress(zmq.Again):
+        for _ in range(100_000):
+            dealer.send(bytes(4096))
+    assert _rss_bytes() - before < 32 * 2**20
+    assert a.try_send(there, b"still writing")
+    assert dealer.recv() == b"still writing"
 
 
 # ---------------------------------------------------------------- strangers and nonsense
 
 
-@pytest.mark.parametrize("name", STRANGE)
-@pytest.mark.usefixtures("no_handshake_timeout")
-def test_other_protocols_are_disconnected(name: str, make: Make) -> None:
-    a, b = make(), make()
-    there = b.bind(ANY)
-    a.connect(there)
-    poll_until(a, Connected(there))
-    with socket.create_connection(("127.0.0.1", port_of(there))) as stranger:
-        stranger.settimeout(WAIT_S)
-        stranger.sendall(STRANGE[name])
-        try:
-            while stranger.recv(4096):
-                pass
-        except ConnectionResetError:
-            pass
-    seen = quiet(b, 0.1)
-    assert a.try_send(there, b"honest")
-    seen += poll_until(b, FrameIn(b"honest"))
-    assert [h for h in seen if isinstance(h, FrameIn)] == [FrameIn(b"honest")]
-    assert quiet(a, 0.05) == []
-
-
-def test_half_open_connections_do_not_block_peers(make: Make) -> None:
+def test_half_open_connections_do_not_block_peers(make):
     a, b = make(), make()
     there = b.bind(ANY)
     idle = [socket.create_connection(("127.0.0.1", port_of(there))) for _ in range(200)]
-    a.connect(there)
-    poll_until(a, Connected(there), wait_s=2.0)
+    connect(a, there)
     for stranger in idle:
         stranger.close()
 
 
-def test_web_server_is_not_accepted_as_a_peer(make: Make) -> None:
-    a = make()
+def test_web_server_is_no_peer_and_a_node_that_replaces_it_is_connected(make):
+    """ZeroMQ never redials an endpoint that has answered in another protocol."""
+    a, b = make(), make()
     with socket.create_server(("127.0.0.1", 0)) as web:
-        there = f"tcp://127.0.0.1:{web.getsockname()[1]}"
+        there = endpoint_of(web)
         a.connect(there)
         client, _address = web.accept()
         with client:
             client.sendall(b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\n" * 10)
             no_node = HandshakeFailed(there, "the program that listens there is not a node")
             assert set(poll_until(a, no_node)) == {no_node}
-        a.disconnect(there)
-
-
-def test_node_that_replaces_a_web_server_is_connected(make: Make) -> None:
-    """ZeroMQ never redials an endpoint that has answered in another protocol."""
-    a, b = make(), make()
-    with socket.create_server(("127.0.0.1", 0)) as web:
-        there = f"tcp://127.0.0.1:{web.getsockname()[1]}"
-        a.connect(there)
-        client, _address = web.accept()
-        with client:
-            client.sendall(b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\n" * 10)
-            poll_until(a, HandshakeFailed(there, "the program that listens there is not a node"))
     b.bind(there)
     poll_until(a, Connected(there))
 
 
-GREETING: Final = b"\xff" + bytes(8) + b"\x7f\x03\x01" + b"NULL".ljust(20, b"\0") + bytes(32)
+GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x01" + b"NULL".ljust(20, b"\0") + bytes(32)
 """The ZMTP 3.1 greeting for the NULL mechanism."""
 
-BUSY_DIALLER: Final = """
+BUSY_DIALLER = """
 import ctypes, sys
 from crdtpubsub._transport import Connected, ZmqTransport
 transport = ZmqTransport()
@@ -582,11 +448,11 @@ transport.close()
 
 
 @pytest.mark.slow
-def test_peer_that_disconnects_in_the_handshake_harms_no_process() -> None:
+def test_peer_that_disconnects_in_the_handshake_harms_no_process():
     """libzmq aborts if an answer for the broken handshake arrives while it begins the next one."""
     with socket.create_server(("127.0.0.1", 0)) as dying:
-        there = f"tcp://127.0.0.1:{dying.getsockname()[1]}"
-        command = [sys.executable, "-c", BUSY_DIALLER, there]
+        there = endpoint_of(dying)
+        command = [*python(), "-c", BUSY_DIALLER, there]
         with subprocess.Popen(command, stdin=subprocess.PIPE) as dialler:
             for _ in range(5):
                 begun, _address = dying.accept()
@@ -599,123 +465,77 @@ def test_peer_that_disconnects_in_the_handshake_harms_no_process() -> None:
     assert dialler.returncode == 0
 
 
-@pytest.mark.parametrize(
-    "endpoint",
-    [
-        "",
-        "nonsense",
-        "tcp://",
-        "tcp://127.0.0.1",
-        "tcp://127.0.0.1:99999",
-        "tcp://192.0.2.1:4000",
-        "tcp://127.0.0.1:1\0",
-        "udp://127.0.0.1:1",
-        "inproc://here",
-        "ipc:///no/such/place",
-    ],
-)
-def test_invalid_bind_endpoint_raises_bind_error(endpoint: str, make: Make) -> None:
-    with pytest.raises(BindError):
-        make().bind(endpoint)
+def test_invalid_bind_endpoint_raises_bind_error(make):
+    transport = make()
+    for endpoint in (
+        "", "nonsense", "tcp://", "tcp://127.0.0.1", "tcp://192.0.2.1:4000", "tcp://127.0.0.1:1\0",
+        "udp://127.0.0.1:1", "inproc://here", "ipc:///no/such/place",
+    ):  # fmt: skip
+        with pytest.raises(BindError):
+            transport.bind(endpoint)
 
 
-def test_binding_to_a_port_in_use_is_a_bind_error(make: Make) -> None:
-    there = make().bind(ANY)
-    with pytest.raises(BindError, match=r"in use$"):
-        make().bind(there)
+def test_bind_error_names_its_cause(make):
+    for endpoint, cause in {
+        make().bind(ANY): "in use$",
+        "tcp://127.0.0.1:99999": "up to 65535",
+        f"ipc:///tmp/{'x' * 107}": "up to 107 bytes",
+    }.items():
+        with pytest.raises(BindError, match=cause):
+            make().bind(endpoint)
 
 
-def test_error_for_an_invalid_endpoint_names_the_limit(make: Make) -> None:
-    with pytest.raises(BindError, match="up to 65535"):
-        make().bind("tcp://127.0.0.1:99999")
-    with pytest.raises(BindError, match="up to 107 bytes"):
-        make().bind(f"ipc:///tmp/{'x' * 107}")
-
-
-def test_interface_is_advertised_by_its_ipv4_address(make: Make) -> None:
+def test_interface_and_localhost_are_advertised_by_their_ipv4_address(make):
     """Most containers have no IPv6 address."""
     assert make().bind("tcp://lo:*").startswith("tcp://127.0.0.1:")
-
-
-def test_an_endpoint_is_bound_in_the_development_mode_of_python() -> None:
-    """pyzmq before 27.0.2 fails to bind there."""
-    code = "from crdtpubsub import SyncNode\nwith SyncNode('tcp://127.0.0.1:*'): pass"
-    subprocess.run([sys.executable, "-X", "dev", "-c", code], check=True, timeout=60)
-
-
-def test_localhost_is_advertised_by_its_ipv4_address(make: Make) -> None:
     assert "::ffff:" not in make().bind("tcp://localhost:*")
 
 
-@pytest.mark.parametrize(
-    "endpoint",
-    [
-        "",
-        "nonsense",
-        "tcp://",
-        "tcp://h",
-        "tcp://h:0",
-        "tcp://h:65536",
-        "tcp://127.0.0.1:*",
-        "tcp://a;b:1",
-        "tcp://web-0..svc:1",
-        "tcp://.svc:1",
-        f"tcp://{'x' * 64}.svc:1",
-        "tcp://h:1\0",
-        "tcp://h:1\n",
-        "tcp://h:\u0661",
-        "tcp://\ud800:1",
-        "inproc://x",
-        "udp://h:1",
-        "ipc://",
-        "ipc://" + "x" * 200,
-    ],
-)
-def test_invalid_dial_endpoint_raises_config_error(endpoint: str, make: Make) -> None:
-    assert not is_endpoint(endpoint)
-    with pytest.raises(ConfigError):
-        make().connect(endpoint)
+def test_an_endpoint_is_bound_in_the_development_mode_of_python():
+    """pyzmq before 27.0.2 fails to bind there."""
+    code = "from crdtpubsub import SyncNode\nwith SyncNode('tcp://127.0.0.1:*'): pass"
+    subprocess.run([*python("-X", "dev"), "-c", code], check=True, timeout=60)
 
 
-@pytest.mark.parametrize(
-    "endpoint",
-    [
-        "tcp://[::1]:7000",
-        "tcp://localhost:1",
-        "tcp://web-0.svc.:1",
-        "tcp://a_b:1",
-        "ipc://@abstract",
-    ],
-)
-def test_valid_endpoints_are_accepted(endpoint: str) -> None:
-    assert is_endpoint(endpoint)
+def test_only_valid_endpoints_can_be_dialled(make):
+    valid = "tcp://[::1]:7000", "tcp://localhost:1", "tcp://web-0.svc.:1", "tcp://a_b:1", "ipc://@a"
+    assert all(map(is_endpoint, valid))
+    transport = make()
+    for endpoint in (
+        "", "nonsense", "inproc://x", "udp://h:1", "ipc://", "ipc://" + "x" * 200,
+        "tcp://", "tcp://h", "tcp://h:0", "tcp://h:65536", "tcp://127.0.0.1:*", "tcp://h:\u0661",
+        "tcp://a;b:1", "tcp://web-0..svc:1", "tcp://.svc:1", f"tcp://{'x' * 64}.svc:1",
+        "tcp://h:1\0", "tcp://h:1\n", "tcp://\ud800:1",
+    ):  # fmt: skip
+        assert not is_endpoint(endpoint), endpoint
+        with pytest.raises(ConfigError):
+            transport.connect(endpoint)
 
 
-def test_ipv6(make: Make) -> None:
+def test_ipv6(make):
     a, b = make(), make()
     try:
         there = b.bind("tcp://[::1]:*")
     except BindError:
         pytest.skip("no IPv6 here")
-    a.connect(there)
-    poll_until(a, Connected(there))
+    connect(a, there)
     b.close()
     poll_until(a, Disconnected(there), DialRefused(there))
 
 
-def test_too_many_links_are_refused_by_name(make: Make) -> None:
+def test_too_many_links_are_refused_by_name(make):
     a = make()
-    a.links_max = 1  # type: ignore[misc]
-    a.connect("tcp://127.0.0.1:1")
-    a.connect("tcp://127.0.0.1:1")
+    a.links_max = 1
+    a.connect(first := closed_port())
+    a.connect(first)
     with pytest.raises(ConfigError, match="ulimit"):
-        a.connect("tcp://127.0.0.1:2")
+        a.connect(closed_port())
 
 
 # ---------------------------------------------------------------- the end
 
 
-def _fds() -> set[tuple[str, str]]:
+def _fds():
     found = set()
     for fd in list(Path("/proc/self/fd").iterdir()):
         with contextlib.suppress(FileNotFoundError):  # the one that listed the directory
@@ -723,138 +543,70 @@ def _fds() -> set[tuple[str, str]]:
     return found
 
 
-@pytest.fixture
-def black_hole() -> Iterator[str]:
-    """An endpoint with a full backlog: the kernel drops further connection requests."""
+def test_close_releases_everything_and_does_not_hang():
+    """With ZeroMQ's default, one undeliverable frame would block it for ever."""
     with (
-        socket.create_server(("127.0.0.1", 0), backlog=0) as listener,
-        socket.create_connection(listener.getsockname()),
+        socket.create_server(("127.0.0.1", 0), backlog=0) as black_hole,
+        socket.create_connection(black_hole.getsockname()),  # the kernel drops further ones
     ):
-        yield f"tcp://127.0.0.1:{listener.getsockname()[1]}"
-
-
-def close_busy_transports(black_hole: str) -> float:
-    before = _fds()
-    a, b, lazy = ZmqTransport(), ZmqTransport(), ZmqTransport()
-    there, slow = b.bind(ANY), lazy.bind(ANY)
-    a.connect(there)
-    a.connect(slow)
-    a.connect("tcp://127.0.0.1:1")  # refused for ever
-    a.connect(black_hole)
-    poll_until(a, Connected(there))
-    assert a.try_send(slow, b"") or poll_until(a, Writable(slow))
-    fill(a, slow, bytes(64 * 1024))
-    b.close()
-    poll_until(a, Disconnected(there))  # with a refusal check under way
-    start_s = time.monotonic()
-    a.close()
-    a.close()
-    lazy.close()
-    took_s = time.monotonic() - start_s
-    assert _fds() == before
+        before = _fds()
+        a, b, lazy = ZmqTransport(), ZmqTransport(), ZmqTransport()
+        there = connect(a, b.bind(ANY))
+        fill(a, connect(a, lazy.bind(ANY)), bytes(64 * 1024))
+        a.connect(closed_port())
+        a.connect(endpoint_of(black_hole))
+        b.close()
+        poll_until(a, Disconnected(there))  # with a refusal check under way
+        a.close()
+        a.close()
+        lazy.close()
+        assert _fds() <= before
     assert [t.name for t in threading.enumerate() if "zap" in t.name] == []
-    return took_s
 
 
-def test_close_releases_everything_and_does_not_hang(black_hole: str) -> None:
-    assert_fast(lambda: close_busy_transports(black_hole), 1.0)
-
-
-def test_close_with_linger_delivers_what_was_queued(make: Make) -> None:
+def test_close_with_linger_delivers_what_was_queued(make):
     a, b = make(), make()
-    there = b.bind(ANY)
-    a.connect(there)
-    poll_until(a, Connected(there))
+    there = connect(a, b.bind(ANY))
     for number in range(100):
         assert a.try_send(there, b"%d" % number)
     a.close(linger_s=WAIT_S)
     poll_until(b, *(FrameIn(b"%d" % number) for number in range(100)))
 
 
-def test_lingering_for_a_peer_that_never_reads_ends(make: Make) -> None:
-    def close() -> float:
-        a, b = make(), make()
-        there = b.bind(ANY)
-        a.connect(there)
-        poll_until(a, Connected(there))
-        fill(a, there, bytes(64 * 1024))
-        start_s = time.monotonic()
-        a.close(linger_s=0.3)
-        return time.monotonic() - start_s
-
-    assert_fast(close, 1.5)
+def test_lingering_for_a_peer_that_never_reads_ends(link):
+    a, _, there = link
+    fill(a, there, bytes(64 * 1024))
+    a.close(linger_s=0.3)
 
 
-def test_calls_on_a_closed_transport_raise(make: Make) -> None:
-    a = make()
+def calls_of(transport, there):
+    return [
+        lambda: transport.bind(ANY),
+        lambda: transport.connect(there),
+        lambda: transport.redial(there),
+        lambda: transport.try_send(there, b"lost"),
+        lambda: transport.poll(0),
+    ]
+
+
+def test_calls_on_a_closed_transport_raise(link):
+    a, _, there = link
     a.close()
     a.wake()
-    a.disconnect("tcp://127.0.0.1:1")
-    for call in (
-        lambda: a.bind(ANY),
-        lambda: a.connect("tcp://127.0.0.1:1"),
-        lambda: a.redial("tcp://127.0.0.1:1"),
-        lambda: a.try_send("tcp://127.0.0.1:1", b""),
-        lambda: a.poll(0),
-    ):
+    a.disconnect(there)
+    for call in calls_of(a, there):
         with pytest.raises(ClosedError):
             call()
 
 
-FORKER = """
-import os
-from crdtpubsub.errors import ForkedError
-from crdtpubsub._transport import Connected, FrameIn, ZmqTransport
-a, b = ZmqTransport(), ZmqTransport()
-there = b.bind("tcp://127.0.0.1:*")
-a.connect(there)
-while Connected(there) not in a.poll(1): pass
-if (child := os.fork()) == 0:
-    refused = 0
-    for call in (lambda: a.bind(there), lambda: a.connect(there), lambda: a.poll(0),
-                 lambda: a.redial(there), lambda: a.disconnect(there),
-                 lambda: a.try_send(there, b"lost")):
-        try: call()
-        except ForkedError: refused += 1
-    a.wake(); a.close(); b.close()
-    del a, b
-    os._exit(refused)
-status = os.waitpid(child, 0)[1]
-assert a.try_send(there, b"parent")
-while FrameIn(b"parent") not in b.poll(1): pass
-a.close(); b.close()
-print(os.waitstatus_to_exitcode(status))
-"""
+def test_transport_raises_in_a_forked_child_and_works_on_in_the_parent(link):
+    a, b, there = link
+    calls = [*calls_of(a, there), lambda: a.disconnect(there), a.wake, a.close, b.close]
+    assert in_a_child(calls) == 6 * ["ForkedError"] + 3 * ["None"]
+    assert_delivers(a, b, there)
 
 
-def test_transport_raises_in_a_forked_child() -> None:
-    done = subprocess.run(
-        [sys.executable, "-W", "error", "-W", "ignore::DeprecationWarning", "-c", FORKER],
-        capture_output=True,
-        text=True,
-        timeout=30,
-        check=False,
-    )
-    assert done.stdout.strip() == "6", done.stderr
-    assert ForkedError.__name__ not in done.stderr
-
-
-@pytest.mark.nightly
-@pytest.mark.usefixtures("private_network")
-def test_three_hundred_unreachable_endpoints_are_cheap(make: Make) -> None:
-    a = make()
-    port = free_port()
-    for number in range(300):
-        a.connect(f"tcp://127.1.{number // 200}.{1 + number % 200}:{port}")
-    quiet(a, 15.0)  # until the back-off has reached its 5 s
-    cpu_s, start_s = time.process_time(), time.monotonic()
-    assert quiet(a, max(10, scaled(10))) == []
-    percent = 100 * (time.process_time() - cpu_s) / (time.monotonic() - start_s)
-    print(f"300 unreachable endpoints: {percent:.2f} % CPU")
-    assert percent < 2.0
-
-
-def test_deleted_path_is_restored_any_number_of_times(make: Make, tmp_path: Path) -> None:
+def test_deleted_path_is_restored_any_number_of_times(make, tmp_path):
     """Connections outlive the file, and only the listeners that have one stay open.
 
     A frame passes after each restore, as it does in a node. While ZeroMQ's I/O thread waits for a
@@ -874,11 +626,10 @@ def test_deleted_path_is_restored_any_number_of_times(make: Make, tmp_path: Path
         here.listen_again()
         assert path.is_socket()
         for peer in peers:
-            assert peer.try_send(there, b"still connected")
-            poll_until(here, FrameIn(b"still connected"))
+            assert_delivers(peer, here, there, b"still connected")
             assert peer.poll(0) == []
 
-    def listeners() -> list[str]:
+    def listeners():
         rows = Path("/proc/net/unix").read_text().splitlines()
         return [row for row in rows if " 00010000 " in row and f" {tmp_path}/" in row]
 

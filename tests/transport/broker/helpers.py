@@ -1,4 +1,4 @@
-"""Servers with TLS or signed logins, and samples of the combinations for the daily run."""
+"""Servers with TLS or signed logins, lines to them, and the choice of a kind of server."""
 
 import base64
 import json
@@ -8,12 +8,15 @@ import sys
 import time
 import traceback
 from contextlib import asynccontextmanager, contextmanager
+from functools import partial
 
 import pytest
 
 from crdtpubsub import ConfigError, Node
+from tests.runtime.helpers import lend_to_loop
 from tests.support import tools
-from tests.support.brokers import KINDS, Broker, brokered
+from tests.support.brokers import KINDS, Broker, brokered, linked
+from tests.support.internals import runtime_of
 from tests.support.lines import Line
 from tests.support.nodes import WAIT_S, Resources, until
 from tests.support.processes.cluster import ROOT
@@ -34,12 +37,28 @@ def daily(kind):
     return pytest.mark.parametrize("broker", kinds, indirect=True)
 
 
-def write_certificate(directory):
+def only(kind):
+    """Run a test with the fixture `broker` of one kind, since the kind does not matter to it."""
+    return pytest.mark.parametrize("broker", [kind], indirect=True)
+
+
+def counted(name, *nodes):
+    return sum(node.stats().counters[f"transport_broker_{name}"] for node in nodes)
+
+
+async def until_logged(caplog, *parts):
+    def is_logged():
+        return any(all(part in line for part in parts) for line in caplog.messages)
+
+    await until(is_logged, timeout=3 * WAIT_S)
+
+
+def write_certificate(directory, names="DNS:localhost,IP:127.0.0.1"):
     """Return a file with a self-signed certificate for this host, and its key."""
     if reason := tools.missing("openssl"):
         pytest.skip(reason)
     command = "openssl req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256 -subj /CN=test"
-    options = "-addext subjectAltName=DNS:localhost,IP:127.0.0.1 -keyout -"
+    options = f"-addext subjectAltName={names} -keyout -"
     path = directory / "both.pem"
     path.write_bytes(
         subprocess.check_output(f"{command} {options}".split(), stderr=subprocess.PIPE)
@@ -53,25 +72,47 @@ def redis_tls(pem):
     return f"port 0\ntls-port PORT\ntls-replication yes\n{files}"
 
 
-def with_mutual_tls(kind, directory):
-    """Return a server whose `url` has a host name and a client certificate."""
-    pem = write_certificate(directory)
-    files = f'cert_file: "{pem}", key_file: "{pem}", ca_file: "{pem}"'
-    scheme, settings = "tls", f"tls {{{files}, verify: true, timeout: 30}}"
+def with_tls(kind, pem, *, verifies_clients=False):
+    """Return a server whose `url` has a host name."""
     if kind == "redis":
-        scheme, settings = "rediss", redis_tls(pem)
+        scheme = "rediss"
+        settings = f"{redis_tls(pem)}\ntls-auth-clients {'yes' if verifies_clients else 'no'}"
+    else:
+        scheme = "tls"
+        files = f'cert_file: "{pem}", key_file: "{pem}", ca_file: "{pem}"'
+        settings = f"tls {{{files}, verify: {str(verifies_clients).lower()}, timeout: 30}}"
     broker = Broker(kind, settings)
-    broker.url = f"{scheme}://localhost:{broker.port}?ssl_ca_certs={pem}&ssl_certfile={pem}"
+    broker.url = f"{scheme}://localhost:{broker.port}"
+    return broker
+
+
+def with_mutual_tls(kind, directory):
+    """Return a server whose `url` also has its authority and a client certificate."""
+    pem = write_certificate(directory)
+    broker = with_tls(kind, pem, verifies_clients=True)
+    broker.url += f"?ssl_ca_certs={pem}&ssl_certfile={pem}"
     return broker
 
 
 @asynccontextmanager
-async def distant_node(broker):
+async def behind_a_line(broker, *, round_trip_s=0.0, **options):
     """Yield a node that has just started, and its line to the broker."""
-    async with Line(broker.port, round_trip_s=ROUND_TRIP_S) as line:
+    async with Line(broker.port, round_trip_s=round_trip_s) as line:
         url = broker.url.replace(f":{broker.port}", f":{line.port}")
-        async with Node(broker=url) as node:
+        async with Node(broker=url, **options) as node:
             yield node, line
+
+
+@asynccontextmanager
+async def loop_receiving(url, **options):
+    """Yield a publisher, a peer's subscription, and a call that has the peer's loop receive."""
+    async with brokered(url) as (here,), brokered(url, **options) as (there,):
+        await linked(here, there)
+        messages = await there.subscribe("room")
+        await here.wait_for("room", 1, timeout=WAIT_S)
+        lend = partial(lend_to_loop, here, messages, runtime_of(there).loop_receiver)
+        await lend()
+        yield here, messages, lend
 
 
 def _new_seed(kind, crc16):
@@ -126,12 +167,19 @@ def program(text):
 
 
 async def exchange(url, **options):
+    """Send a message from one node to another."""
     async with brokered(url, url, **options) as (one, other), other.subscribe("room") as messages:
         await one.publish("room", "hello")
         assert (await messages.get(timeout=WAIT_S)).data == "hello"
 
 
+async def connects(url):
+    async with Node(broker=url, wait_for_peers=False) as node:
+        await until(lambda: node.connected, timeout=3 * WAIT_S)
+
+
 async def rejection(url):
+    """Return the error of a start, which must leak neither a password nor a resource."""
     resources = Resources()
     with pytest.raises(ConfigError) as caught:
         await Node(broker=url).start()

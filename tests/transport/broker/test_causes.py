@@ -17,11 +17,23 @@ from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, serving, until
 from tests.support.ports import free_port
 from tests.support.redis_setups import command, redis
-from tests.transport.broker.helpers import exchange, rejection, with_mutual_tls, write_certificate
+from tests.transport.broker.helpers import (
+    connects,
+    counted,
+    exchange,
+    rejection,
+    until_logged,
+    with_mutual_tls,
+    write_certificate,
+)
 
 pytestmark = pytest.mark.net
 
 PATIENCE_S = 3 * WAIT_S
+
+
+def starting(url):
+    return Node(broker=url, wait_for_peers=False)
 
 
 @pytest.fixture
@@ -30,17 +42,9 @@ def remote_address(private_network):
     if reason := tools.missing("ip"):
         pytest.skip(reason)
     address = ["192.0.2.73/32", "dev", "lo"]
-    if subprocess.run(["ip", "address", "add", *address], check=False).returncode:
-        pytest.skip("adding an address needs root")
+    subprocess.run(["ip", "address", "add", *address], check=True)
     yield "192.0.2.73"
     subprocess.run(["ip", "address", "del", *address], check=True)
-
-
-async def logged(caplog, *parts):
-    def is_logged():
-        return any(all(part in line for part in parts) for line in caplog.messages)
-
-    await until(is_logged, timeout=PATIENCE_S)
 
 
 @pytest.mark.parametrize("login", ["", ":s3cr@"])
@@ -54,8 +58,7 @@ async def test_protected_mode(login, remote_address):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("password", ["", "s3cr"])
-@pytest.mark.parametrize("is_cluster", [False, True])
+@pytest.mark.parametrize(("is_cluster", "password"), [(False, ""), (False, "s3cr"), (True, "")])
 @async_test
 async def test_full_redis_is_retried(is_cluster, password, caplog):
     settings = f'requirepass "{password}"'
@@ -67,8 +70,8 @@ async def test_full_redis_is_retried(is_cluster, password, caplog):
             if is_cluster:
                 admin.execute_command("CLUSTER", "ADDSLOTSRANGE", 0, 16383)
             admin.config_set("maxclients", 1)
-            async with Node(broker=broker.url.replace("//", f"//:{password}@")) as node:
-                await logged(caplog, "max number of clients", "raise its maxclients")
+            async with starting(broker.url.replace("//", f"//:{password}@")) as node:
+                await until_logged(caplog, "max number of clients", "raise its maxclients")
                 admin.config_set("maxclients", 100)
                 await until(lambda: node.connected, timeout=PATIENCE_S)
 
@@ -80,11 +83,11 @@ async def test_full_nats_is_retried(uses_tls, tmp_path, caplog):
     broker = with_mutual_tls("nats", tmp_path) if uses_tls else Broker("nats")
     broker.settings += "\nmax_connections: 1"
     with broker:
-        async with Node(broker=broker.url) as first:
+        async with starting(broker.url) as first:
             await until(lambda: first.connected, timeout=PATIENCE_S)
             caplog.clear()
-            async with Node(broker=broker.url) as second:
-                await logged(caplog, "cannot use", "max_connections")
+            async with starting(broker.url) as second:
+                await until_logged(caplog, "cannot use", "max_connections")
                 await first.close()
                 await until(lambda: second.connected, timeout=PATIENCE_S)
 
@@ -100,11 +103,9 @@ async def test_full_nats_is_retried(uses_tls, tmp_path, caplog):
 @async_test
 async def test_subscription_limit(settings, caplog):
     with Broker("nats", settings) as broker:
-        async with Node(broker=broker.url) as node:
-            await until(
-                lambda: node.stats().counters["transport_broker_failures"] >= 3, timeout=PATIENCE_S
-            )
-            await logged(caplog, "maximum subscriptions", "raise the max_subscriptions")
+        async with starting(broker.url) as node:
+            await until(lambda: counted("failures", node) >= 3, timeout=PATIENCE_S)
+            await until_logged(caplog, "maximum subscriptions", "raise the max_subscriptions")
     assert "max_payload" not in caplog.text
 
 
@@ -117,14 +118,14 @@ async def test_three_subscriptions_suffice():
 @async_test
 async def test_plain_url_for_a_tls_port(tmp_path, caplog):
     with with_mutual_tls("redis", tmp_path) as broker:
-        async with Node(broker=f"redis://127.0.0.1:{broker.port}"):
-            await logged(caplog, "if this port uses TLS, begin the URL with rediss://")
+        async with starting(f"redis://127.0.0.1:{broker.port}"):
+            await until_logged(caplog, "if this port uses TLS, begin the URL with rediss://")
 
 
 @async_test
 async def test_server_that_is_down_gets_no_advice_on_tls(caplog):
-    async with Node(broker=f"redis://127.0.0.1:{free_port()}"):
-        await logged(caplog, "cannot use")
+    async with starting(f"redis://127.0.0.1:{free_port()}"):
+        await until_logged(caplog, "cannot use")
     assert "TLS" not in caplog.text
 
 
@@ -187,9 +188,9 @@ async def test_nats_password_is_never_sent_before_the_tls_handshake():
 @async_test
 async def test_plus_in_a_password_option_is_a_space_and_is_explained():
     with Broker("redis", 'requirepass "s3cr t"') as broker:
-        await exchange(f"{broker.url}?password=s3cr+t")
+        await connects(f"{broker.url}?password=s3cr+t")
         command(broker, "CONFIG", "SET", "requirepass", "s3cr+t", password="s3cr t")
-        await exchange(f"{broker.url}?password=s3cr%2Bt")
+        await connects(f"{broker.url}?password=s3cr%2Bt")
         assert "write it as %2B" in await rejection(f"{broker.url}?password=s3cr+t")
         assert "%2B" not in await rejection(broker.url.replace("//", "//:s3cr+x@"))
 
@@ -200,14 +201,14 @@ async def test_plus_in_the_password_of_a_sentinel_is_explained():
         settings = f"requirepass s3cr+t\nsentinel monitor main {primary.host} {primary.port} 1"
         with Broker("redis", settings) as server:
             url = f"redis+sentinel://{server.host}:{server.port}/0/main?sentinel_password="
-            await exchange(f"{url}s3cr%2Bt")
+            await connects(f"{url}s3cr%2Bt")
             assert "write it as %2B" in await rejection(f"{url}s3cr+t")
 
 
 @async_test
 async def test_colon_in_a_token_is_explained():
     with Broker("nats", 'authorization {token: "s3cr:et"}') as broker:
-        await exchange(broker.url.replace("//", "//s3cr%3Aet@"))
+        await connects(broker.url.replace("//", "//s3cr%3Aet@"))
         assert "write : as %3A" in await rejection(broker.url.replace("//", "//s3cr:et@"))
 
 
@@ -219,8 +220,8 @@ async def test_host_name_is_not_taken_for_a_refusal(monkeypatch, caplog):
         raise socket.gaierror("unknown name")
 
     monkeypatch.setattr(socket, "getaddrinfo", fail)
-    async with Node(broker="nats://authorization.invalid"):
-        await logged(caplog, "cannot resolve authorization.invalid")
+    async with starting("nats://authorization.invalid"):
+        await until_logged(caplog, "cannot resolve authorization.invalid")
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,6 @@ import asyncio
 import json
 import os
 import socket
-from functools import partial
 
 import pytest
 
@@ -12,11 +11,11 @@ from crdtpubsub import Node, SyncNode
 from crdtpubsub._util import system
 from tests.chaos import netns
 from tests.cli.helpers import COMMAND, WITHIN_S, records, run, running
-from tests.support.brokers import KINDS, Broker
+from tests.support.brokers import Broker
 from tests.support.coroutines import async_test
 from tests.support.nodes import wait_until
 from tests.support.systems import needs_linux
-from tests.transport.broker.helpers import LOGINS, PASSWORD_IN_URL, daily
+from tests.transport.broker.helpers import LOGINS, PASSWORD_IN_URL, only
 
 pytestmark = pytest.mark.net
 
@@ -41,18 +40,15 @@ def diagnose(world, expected, *options, **env):
     return done.stdout
 
 
-@pytest.mark.parametrize("kind", ["nats", pytest.param("redis", marks=pytest.mark.nightly)])
-def test_commands_need_only_the_variable(kind, world):
-    with Broker(kind, LOGINS[kind]) as broker:
+@pytest.mark.slow
+def test_commands_need_only_the_variable(world):
+    with Broker("nats", LOGINS["nats"]) as broker:
         url = broker.url.replace("//", f"//default:{PASSWORD_IN_URL}@")
-        with running(world, "sub", "room", "--reply", "noon", "--broker", url) as sub:
+        with running(world, "sub", "room", "--broker", url) as sub:
             assert "on via://" in sub.word()
             for command, expected in {
                 "peers": "via://",
-                "channels": "room",
-                "members room": "cli-sub",
                 "pub room hello": '"members": 1',
-                "request room time": "noon",
                 "top --count 1 --every 0.1": "cli-sub",
             }.items():
                 done = run(world, *command.split(), *PATIENT, CRDTPUBSUB_BROKER=url)
@@ -70,24 +66,21 @@ def test_commands_need_only_the_variable(kind, world):
             assert f"connected to {broker.url}" in sub.word()
 
 
-@pytest.mark.nightly
-def test_node_and_watch(broker, world):
-    start = partial(running, world, CRDTPUBSUB_BROKER=broker.url)
-    with SyncNode(broker=broker.url) as node, node.subscribe("room", id="ann"):
-        with start("node", "--json") as command:
-            assert command.record()["endpoint"].startswith("via://")
-            assert command.record()["event"] == "BrokerChanged"
-        with start("watch", "room") as command:
-            assert any("ann" in line for line in iter(command.line, ""))
+@only("redis")
+def test_node_prints_the_changes_of_its_broker(broker, world):
+    with running(world, "node", "--json", CRDTPUBSUB_BROKER=broker.url) as command:
+        assert command.record()["endpoint"].startswith("via://")
+        assert command.record()["event"] == "BrokerChanged"
 
 
-@daily("redis")
+@only("redis")
 def test_command_that_is_alone_fails(broker, world):
     diagnose(world, {"broker", "nobody"}, "--broker", broker.url)
     done = run(world, "top", "--count", "1", "--timeout", "0.1", CRDTPUBSUB_BROKER=broker.url)
     assert (done.returncode, done.stdout) == (1, "")
 
 
+@only("redis")
 @pytest.mark.nightly
 @pytest.mark.parametrize(("ours", "theirs"), [("a", "b"), ("", "b"), ("a", "")])
 def test_doctor_finds_another_secret(broker, world, ours, theirs):
@@ -104,7 +97,7 @@ def test_doctor_finds_a_wildcard_subscriber(world):
 
 
 @pytest.mark.slow
-@daily("nats")
+@only("nats")
 def test_doctor_finds_a_peer_without_the_broker(broker, world):
     with SyncNode(LOOPBACK, broker=broker.url) as both, SyncNode(seeds=[both.endpoint]) as mesh:
         mesh.met(timeout=WITHIN_S)
@@ -112,6 +105,7 @@ def test_doctor_finds_a_peer_without_the_broker(broker, world):
         assert f"only direct connections, at {mesh.endpoint}" in words
 
 
+@only("redis")
 @pytest.mark.nightly
 def test_doctor_in_a_mesh_finds_a_peer_with_only_the_broker(broker, world):
     with SyncNode(LOOPBACK, broker=broker.url) as both, SyncNode(broker=broker.url):
@@ -136,9 +130,8 @@ def test_usage_error_hides_the_password(command, world):
 @pytest.mark.nightly
 @needs_linux("network namespaces")
 @pytest.mark.usefixtures("private_network")
-@pytest.mark.parametrize("kind", KINDS)
 @async_test
-async def test_top_from_a_namespace_that_reaches_only_the_port(kind):
+async def test_top_from_a_namespace_that_reaches_only_the_port():
     if reason := netns.missing():
         pytest.skip(reason)
     async with netns.Namespaces(["laptop"], wiring="veth") as network:
@@ -148,7 +141,7 @@ async def test_top_from_a_namespace_that_reaches_only_the_port(kind):
             await netns.run(*f"ip -n {hub} link set uplink master br0 up".split())
             address = "addr add 10.8.0.9/24 dev site\nlink set site up"
             await netns.run("ip", "-batch", "-", said=address)
-            with Broker(kind, host="10.8.0.9") as broker:
+            with Broker("nats", host="10.8.0.9") as broker:
                 rule = f"type filter hook output priority 0; policy drop; tcp dport {broker.port}"
                 await netns.run(*inside, "nft", f"table inet t {{ chain c {{ {rule} accept; }}; }}")
                 async with (

@@ -2,24 +2,25 @@
 
 import asyncio
 import re
+import selectors
 import socket
 import subprocess
 import threading
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import pytest
 
 from crdtpubsub import ConfigError, Node, PeerDown, SyncNode
-from crdtpubsub._transport.broker import lag, loop, loop_errors, tls
+from crdtpubsub._transport.broker import lag, loop, tls
 from crdtpubsub._transport.broker.roster import CONFIRM_S, HEARTBEAT_S
 from crdtpubsub._transport.broker.tls import tls_context
 from crdtpubsub._transport.broker.urls import read_broker
 from crdtpubsub._util.system import SHORT_TMP
 from tests.support.brokers import KINDS, Broker
 from tests.support.coroutines import async_test
-from tests.support.internals import core_of
+from tests.support.lines import Line
 from tests.support.nodes import WAIT_S, serving, until, wait_until
 from tests.support.processes.cluster import ROOT
 from tests.support.redis_setups import command
@@ -27,11 +28,12 @@ from tests.support.systems import needs_linux, needs_unix
 from tests.transport.broker.helpers import (
     PASSWORD,
     PASSWORD_IN_URL,
-    daily,
     exchange,
     in_operator_mode,
+    only,
     rejection,
     with_mutual_tls,
+    with_tls,
     write_certificate,
 )
 
@@ -79,54 +81,45 @@ async def test_redis_password_is_never_sent_before_the_tls_handshake():
     async with serving(record) as port:
         for url in ("rediss://:pw@127.0.0.1:{}", "rediss+sentinel://:pw@127.0.0.1:{}/0/main"):
             first_bytes.clear()
-            async with Node(broker=url.format(port)):
+            async with Node(broker=url.format(port), wait_for_peers=False):
+                await until(lambda: first_bytes)
                 assert set(first_bytes) == {b"\x16\x03"}  # a TLS handshake record
 
 
-@daily("redis")
-@async_test
-async def test_unreported_error_in_the_loop_is_logged_once_without_its_text(broker, caplog):
+def test_unreported_error_in_the_loop_is_logged_once_without_its_text(caplog):
     def fail():
         raise LookupError(PASSWORD)
 
     async def fail_in_task(error):
         raise error
 
-    def plant():
-        guest.create_task(fail_in_task(ConnectionResetError()))  # `Session` reports these
+    with selectors.DefaultSelector() as host, closing(loop.GuestLoop(host)) as guest:
+        guest.call_soon(fail)
+        guest.call_soon(fail)
+        guest.create_task(fail_in_task(ConnectionResetError()))  # `BrokerSession` reports these
         guest.create_task(fail_in_task(ZeroDivisionError()))
-
-    loop_errors._log_once.cache_clear()
-    async with Node(broker=broker.url) as node:
-        guest = core_of(node).transport._loop
-        for callback in (fail, fail, plant):
-            guest.call_soon_threadsafe(callback)
-        await until(lambda: "ZeroDivisionError" in caplog.text)
-        assert node.connected
+        guest.run_once(lambda _timeout_s: None)
     errors = [x.getMessage() for x in caplog.records if x.levelname == "ERROR"]
     assert [text.split()[1] for text in errors] == ["LookupError", "ZeroDivisionError"]
     assert __file__ in errors[0]
     assert "s3cr" not in caplog.text
 
 
-@pytest.mark.parametrize(("option", "later_s"), [("ssl_ca_certs", 0.0), ("ssl_ca_path", 10.0)])
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize(
+    ("kind", "option", "later_s"), [("redis", "ssl_ca_certs", 0.0), ("nats", "ssl_ca_path", 10.0)]
+)
 @async_test
 async def test_node_reconnects_with_a_replaced_authority(
     kind, option, later_s, tmp_path, monkeypatch
 ):
     """A changed file applies at once, and a changed directory within ten seconds."""
     monkeypatch.setattr(tls, "monotonic", lambda: 0.0)
-    broker = with_mutual_tls(kind, tmp_path)
-    # No client certificate: a change of that file would reload the authorities too.
-    broker.settings = broker.settings.replace("verify: true", "verify: false")
-    if kind == "redis":
-        broker.settings += "\ntls-auth-clients no"
     pem = write_certificate(tmp_path)
     await asyncio.to_thread(subprocess.check_call, ["openssl", "rehash", tmp_path])
     authorities = tmp_path if option == "ssl_ca_path" else pem
-    with broker:
-        async with Node(broker=f"{broker.url.partition('?')[0]}?{option}={authorities}") as node:
+    # No client certificate: a change of that file would reload the authorities too.
+    with with_tls(kind, pem) as broker:
+        async with Node(broker=f"{broker.url}?{option}={authorities}") as node:
             await until(lambda: node.connected, timeout=3 * WAIT_S)
             broker.kill()
             await until(lambda: not node.connected)
@@ -136,24 +129,22 @@ async def test_node_reconnects_with_a_replaced_authority(
             await until(lambda: node.connected, timeout=3 * WAIT_S)
 
 
-def test_tls_context_of_a_directory_is_kept_for_one_period(tmp_path, monkeypatch):
-    (url,) = read_broker(f"tls://localhost?ssl_ca_path={tmp_path}")
-    contexts = []
-    for now in (0.0, tls.RELOAD_S - 1, tls.RELOAD_S):
-        monkeypatch.setattr(tls, "monotonic", lambda now=now: now)
-        contexts.append(tls_context(url))
-    first, same, fresh = contexts
-    assert (same is first, fresh is first) == (True, False)
+def test_tls_context_is_kept_until_a_file_changes_or_its_period_ends(tmp_path, monkeypatch):
+    def context_at(now):
+        monkeypatch.setattr(tls, "monotonic", lambda: now)
+        return tls_context(url)
 
-
-def test_tls_context_is_kept_until_a_file_changes(tmp_path, monkeypatch):
-    monkeypatch.setattr(tls, "monotonic", lambda: 0.0)
     pem = write_certificate(tmp_path)
     (url,) = read_broker(f"tls://localhost?ssl_ca_certs={pem}")
-    before = tls_context(url)
-    assert tls_context(url) is before
+    before = context_at(0.0)
+    assert context_at(0.0) is before
     pem.write_bytes(pem.read_bytes() + b"\n")
-    assert tls_context(url) is not before
+    assert context_at(0.0) is not before
+
+    (url,) = read_broker(f"tls://localhost?ssl_ca_path={tmp_path}")
+    before = context_at(0.0)
+    assert context_at(tls.RELOAD_S - 1) is before
+    assert context_at(tls.RELOAD_S) is not before
 
 
 @pytest.mark.parametrize(
@@ -243,33 +234,24 @@ async def test_wildcard_subscriber_is_noticed(broker, caplog):
             await until(lambda: "miscounts the receivers" in caplog.text)
 
 
+class MiscountingLine(Line):
+    async def pass_on(self, link, data, *, inward):
+        return data if inward else re.sub(rb"(?m)^:1\r$", b":0\r", data)
+
+
 @pytest.mark.slow
+@only("redis")
 @async_test
-async def test_proxy_that_counts_no_receiver_hides_no_peer(caplog):
-    async def answer(reader, writer):
-        with suppress(ConnectionError):
-            while data := await reader.read(65_536):
-                writer.write(re.sub(rb"(?m)^:1\r$", b":0\r", data))
-        writer.close()
-
-    async def forward(reader, writer):
-        back, there = await asyncio.open_connection(broker.host, broker.port)
-        try:
-            await asyncio.gather(answer(reader, there), answer(back, writer))
-        finally:
-            there.transport.abort()
-
-    with Broker("redis") as broker:
-        async with serving(forward) as port:
-            url = f"redis://127.0.0.1:{port}"
-            async with Node(broker=url) as one, Node(broker=url) as other:
-                await one.client().join("room")
-                await other.wait_for("room", timeout=WAIT_S)
-                async with other.events() as events:
-                    with suppress(TimeoutError):
-                        async with asyncio.timeout(3 * (HEARTBEAT_S + CONFIRM_S)):
-                            async for event in events:
-                                assert not isinstance(event, PeerDown)
+async def test_proxy_that_counts_no_receiver_hides_no_peer(broker, caplog):
+    async with MiscountingLine(broker.port) as line:
+        url = f"redis://127.0.0.1:{line.port}"
+        async with Node(broker=url) as one, Node(broker=url) as other:
+            await one.client().join("room")
+            await other.wait_for("room", timeout=WAIT_S)
+            with suppress(TimeoutError):
+                async with other.events() as events, asyncio.timeout(3 * (HEARTBEAT_S + CONFIRM_S)):
+                    async for event in events:
+                        assert not isinstance(event, PeerDown)
     assert "miscounts the receivers" in caplog.text
 
 
@@ -277,7 +259,7 @@ def addresses(*ports):
     return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", ("127.0.0.1", port)) for port in ports]
 
 
-@daily("redis")
+@only("redis")
 def test_lookup_that_outlasts_an_attempt_is_used(broker, monkeypatch):
     answers = threading.Semaphore(0)
     monkeypatch.setattr(loop, "LOOKUP_S", 0.01)
@@ -286,7 +268,7 @@ def test_lookup_that_outlasts_an_attempt_is_used(broker, monkeypatch):
         socket, "getaddrinfo", lambda *_, **__: answers.acquire() and addresses(broker.port)
     )
     try:
-        with SyncNode(broker=f"{broker.kind}://localhost:{broker.port}") as node:
+        with SyncNode(broker=f"redis://localhost:{broker.port}", wait_for_peers=False) as node:
             assert not node.connected
             monkeypatch.setattr(lag, "PATIENCE_MIN_S", WAIT_S)
             answers.release()  # all later lookups hang
@@ -295,6 +277,7 @@ def test_lookup_that_outlasts_an_attempt_is_used(broker, monkeypatch):
         answers.release(100)
 
 
+@only("redis")
 @pytest.mark.nightly
 @needs_linux("listeners that ignore connections beyond their backlog")
 def test_silent_address_of_a_name_is_skipped(broker, monkeypatch):
@@ -304,5 +287,5 @@ def test_silent_address_of_a_name_is_skipped(broker, monkeypatch):
     ):
         both = addresses(full.getsockname()[1], broker.port)
         monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: both)
-        with SyncNode(broker=f"{broker.kind}://localhost:{broker.port}") as node:
+        with SyncNode(broker=f"redis://localhost:{broker.port}", wait_for_peers=False) as node:
             wait_until(lambda: node.connected, timeout=3 * WAIT_S)

@@ -1,4 +1,7 @@
-"""Nodes that are 300 ms from a real broker with TLS, beside near ones."""
+"""Nodes that are 300 ms from a real broker with TLS, beside near ones.
+
+`tests/sim/failures/test_distant_broker.py` judges their timing.
+"""
 
 import asyncio
 import logging
@@ -8,10 +11,9 @@ import pytest
 from crdtpubsub import Node
 from tests.support.brokers import KINDS, brokered
 from tests.support.coroutines import async_test
-from tests.support.internals import core_of
 from tests.support.nodes import WAIT_S, until
 from tests.transport.broker.distant import SETUPS, secured_broker
-from tests.transport.broker.helpers import ROUND_TRIP_S, daily, distant_node, with_mutual_tls
+from tests.transport.broker.helpers import ROUND_TRIP_S, behind_a_line, daily, only, with_mutual_tls
 
 pytestmark = [pytest.mark.net, pytest.mark.slow, pytest.mark.timeout(120)]
 
@@ -23,6 +25,10 @@ SHORT_OUTAGE_S = 1.5
 def broker(request, tmp_path):
     with with_mutual_tls(request.param, tmp_path) as server:
         yield server
+
+
+def distant_node(broker):
+    return behind_a_line(broker, round_trip_s=ROUND_TRIP_S)
 
 
 @daily("nats")
@@ -48,6 +54,7 @@ async def test_first_subscribe_and_met_of_a_distant_node_miss_nothing(broker, ca
 
 
 @pytest.mark.nightly
+@only("redis")
 @async_test
 async def test_distant_script_that_publishes_and_exits_loses_nothing(broker):
     async with distant_node(broker) as (worker, _), worker.subscribe("jobs", queue="q") as jobs:
@@ -56,7 +63,7 @@ async def test_distant_script_that_publishes_and_exits_loses_nothing(broker):
         assert (await jobs.get(timeout=WAIT_S)).data == "mail"
 
 
-@daily("redis")
+@only("redis")
 @async_test
 async def test_near_node_does_not_hide_a_distant_one_that_reconnects(broker):
     async with (
@@ -64,12 +71,11 @@ async def test_near_node_does_not_hide_a_distant_one_that_reconnects(broker):
         distant_node(broker) as (far, line),
         far.subscribe("room") as room,
     ):
-        peer = core_of(near).engine.cluster.peers[far.id]
         await line.close()
-        await until(lambda: peer.off_broker)
+        await until(lambda: near.peers()[0].state == "suspect")
         await near.publish("room", "held")
         await line.listen()
-        await until(lambda: not (peer.up and peer.off_broker), timeout=3 * WAIT_S)
+        await until(lambda: near.peers()[0].state != "suspect", timeout=3 * WAIT_S)
         assert near.count("room") == 1
         assert (await room.get(timeout=WAIT_S)).data == "held"
 
@@ -115,11 +121,11 @@ async def test_defaults_hold_from_start_to_close(setup, tmp_path, caplog):
             await far.publish("near", "last")
             await far.close()
             assert (await near_inbox.get(timeout=WAIT_S)).data == "last"
-            await until(lambda: core_of(near).engine.cluster.former.left)
+            await until(lambda: not near.peers())  # only a goodbye removes a peer at once
             assert not warnings()
 
 
-@daily("nats")
+@only("nats")
 @async_test
 async def test_distant_subscriber_gets_a_gap_for_a_script_that_was_alone(broker, caplog):
     """The second script waits for the subscriber, as the manual advises."""

@@ -10,7 +10,8 @@ from crdtpubsub import Node
 from crdtpubsub.coordination import Election
 from tests.support.brokers import Broker, brokered
 from tests.support.coroutines import async_test
-from tests.support.nodes import WAIT_S, serving, until
+from tests.support.lines import Line
+from tests.support.nodes import WAIT_S, until
 from tests.support.redis_setups import (
     SERVICE,
     RedisCluster,
@@ -20,7 +21,14 @@ from tests.support.redis_setups import (
     replicated,
 )
 from tests.support.systems import suspends
-from tests.transport.broker.helpers import daily, exchange, redis_tls, rejection, write_certificate
+from tests.transport.broker.helpers import (
+    counted,
+    daily,
+    exchange,
+    redis_tls,
+    rejection,
+    write_certificate,
+)
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(180)]
 
@@ -48,7 +56,7 @@ async def traffic(url, count=3):
         try:
             # The first states must be those before the fault, at which the leader resigns.
             await until(lambda: len(sent) >= count)
-            yield nodes, states
+            yield nodes
             await until(lambda: all(node.connected for node in nodes), timeout=6 * WAIT_S)
             await until(lambda: sum(vote.is_leader for vote in votes) == 1, timeout=3 * WAIT_S)
         finally:
@@ -63,10 +71,6 @@ async def traffic(url, count=3):
         assert max(leaders for _, leaders in states) == 1
 
 
-def connects(node):
-    return node.stats().counters["transport_broker_connects"]
-
-
 async def until_all_use(server, count=3):
     def subscribers():
         lines = command(server, "CLIENT", "LIST", "TYPE", "pubsub").splitlines()
@@ -79,15 +83,14 @@ async def until_all_use(server, count=3):
 @pytest.mark.parametrize(
     ("setup", "fault"),
     [
-        (WithSentinels, "fail_over"),
         pytest.param(WithSentinels, "kill_primary", marks=NIGHTLY),
-        pytest.param(RedisCluster, "fail_over", marks=NIGHTLY),
         pytest.param(RedisCluster, "move_slot", marks=NIGHTLY),
         (RedisCluster, "kill_primary"),
     ],
 )
 @async_test
 async def test_failover_loses_no_message_and_leaves_one_leader(setup, fault):
+    """`test_failover_with_tls` has the planned failovers."""
     with setup() as servers:
         async with traffic(servers.primary.url if setup is RedisCluster else servers.url):
             await asyncio.to_thread(getattr(servers, fault))
@@ -120,36 +123,17 @@ async def test_script_that_dials_a_paused_primary_follows_the_failover(monkeypat
 @async_test
 async def test_nodes_leave_a_demoted_primary_that_keeps_their_connections():
     with replicated() as (primary, replica):
-        behind_name = [primary]
-
-        async def forward(reader, writer):
-            back, there = await asyncio.open_connection(primary.host, behind_name[0].port)
-            try:
-                await asyncio.gather(
-                    _copy(reader, there), _copy(back, writer), return_exceptions=True
-                )
-            finally:
-                there.transport.abort()
-
-        async with serving(forward) as port, traffic(f"redis://127.0.0.1:{port}"):
+        async with Line(primary.port) as name, traffic(f"redis://127.0.0.1:{name.port}"):
             command(replica, "REPLICAOF", "NO", "ONE")
-            behind_name[0] = replica
+            name.target_port = replica.port
             command(primary, "REPLICAOF", replica.host, replica.port)
             await until_all_use(replica)
-
-
-async def _copy(reader, writer):
-    try:
-        while data := await reader.read(65_536):
-            writer.write(data)
-    finally:
-        writer.transport.abort()
 
 
 @async_test
 async def test_node_on_a_replica_warns_until_that_is_promoted(caplog):
     with replicated() as (_, replica):
-        async with Node(broker=replica.url) as node:
+        async with Node(broker=replica.url, wait_for_peers=False) as node:
             await until(lambda: "this server is a replica" in caplog.text)
             assert not node.connected
             command(replica, "REPLICAOF", "NO", "ONE")
@@ -159,14 +143,14 @@ async def test_node_on_a_replica_warns_until_that_is_promoted(caplog):
 @async_test
 async def test_death_of_sentinels_interrupts_nothing_and_one_suffices_for_a_start():
     with WithSentinels() as servers:
-        async with traffic(servers.url, count=2) as (nodes, _):
+        async with traffic(servers.url, count=2) as nodes:
             for each in servers.sentinels[:2]:
                 each.kill()
             await exchange(servers.url, cluster="later")
             servers.sentinels[2].kill()
-            async with Node(broker=servers.url) as late:
+            async with Node(broker=servers.url, wait_for_peers=False) as late:
                 assert not late.connected
-            assert [*map(connects, nodes)] == [1, 1]
+            assert counted("connects", *nodes) == 2
 
 
 @async_test
@@ -232,7 +216,7 @@ async def test_any_server_of_a_cluster_leads_to_the_others_also_without_info():
 @async_test
 async def test_nodes_leave_a_primary_that_is_cut_off_from_its_cluster():
     with RedisCluster("cluster-allow-pubsubshard-when-down no") as cluster:
-        async with traffic(cluster.primary.url, count=2) as (nodes, _):
+        async with traffic(cluster.primary.url, count=2) as nodes:
             for server in cluster.servers[1:]:
                 server.process.send_signal(signal.SIGSTOP)
             await until_given_up(nodes)
@@ -248,15 +232,12 @@ async def until_given_up(nodes):
 @async_test
 async def test_pause_of_writes_hides_no_peer():
     with Broker("redis") as broker:
-        async with traffic(broker.url, count=2) as (nodes, _):
+        async with traffic(broker.url, count=2) as nodes:
             command(broker, "CLIENT", "PAUSE", 120_000, "WRITE")
             await until_given_up(nodes)
-            failures = [node.stats().counters["transport_broker_failures"] for node in nodes]
-            await until(
-                lambda: nodes[0].stats().counters["transport_broker_failures"] > failures[0],
-                timeout=6 * WAIT_S,
-            )
-            assert [*map(connects, nodes)] == [1, 1]
+            failures = counted("failures", nodes[0])
+            await until(lambda: counted("failures", nodes[0]) > failures, timeout=6 * WAIT_S)
+            assert counted("connects", *nodes) == 2
             command(broker, "CLIENT", "UNPAUSE")
 
 
@@ -265,7 +246,7 @@ async def test_pause_of_writes_hides_no_peer():
 @daily("nats")
 @async_test
 async def test_frozen_broker_hides_no_peer(broker):
-    async with traffic(broker.url, count=2) as (nodes, _):
+    async with traffic(broker.url, count=2) as nodes:
         broker.process.send_signal(signal.SIGSTOP)
         await until_given_up(nodes)
         broker.process.send_signal(signal.SIGCONT)

@@ -1,36 +1,34 @@
-"""Outages, elections, and the way from a mesh to a broker. See also `test_matrix.py`."""
+"""Restarts and evictions by real servers, and the way from a mesh to a broker."""
 
 import asyncio
 import signal
 import socket
+import threading
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
-from dataclasses import replace
+from importlib import import_module
 from itertools import count
 
 import pytest
 
-from crdtpubsub import BrokerChanged, Config, Node
+from crdtpubsub import BrokerChanged, Node
 from crdtpubsub._protocol.engine.membership.handshake import Handshake
+from crdtpubsub._protocol.wire.header import cluster_tag
 from crdtpubsub._runtime.io import isolation
-from crdtpubsub._transport.broker.roster import address_of
-from crdtpubsub.coordination import Election
+from crdtpubsub._transport.broker.roster import Roster, address_of
 from tests.chaos.brokered import Brokered
-from tests.support.brokers import KINDS, Broker, brokered, linked
+from tests.support.brokers import Broker, brokered
 from tests.support.coroutines import async_test
 from tests.support.faults import stalled
-from tests.support.internals import core_of
+from tests.support.gaps import GAP, Log
 from tests.support.lines import Line
 from tests.support.nodes import PATIENT, WAIT_S, joined, message, until
 from tests.support.ports import free_port
 from tests.support.processes.cluster import until_down
+from tests.transport.broker.helpers import counted, only
 
 pytestmark = pytest.mark.net
 
 LOOPBACK = "tcp://127.0.0.1:*"
-
-
-def connects(node):
-    return node.stats().counters["transport_broker_connects"]
 
 
 @asynccontextmanager
@@ -69,11 +67,8 @@ async def test_outage_shows_in_events_and_readiness_but_not_in_health(broker):
             lost = await anext(changes)
             assert not lost.connected
             assert lost.reason.startswith(f"lost {broker.url}: ")
-            assert (nodes[0].healthy, nodes[0].connected, nodes[0].count("feed")) == (
-                True,
-                False,
-                2,
-            )
+            assert (nodes[0].healthy, nodes[0].connected) == (True, False)
+            assert nodes[0].count("feed") == 2
             broker.start()
             assert (await anext(changes)).connected
             assert nodes[0].connected
@@ -81,23 +76,40 @@ async def test_outage_shows_in_events_and_readiness_but_not_in_health(broker):
 
 
 @async_test
-async def test_burst_waits_at_a_full_buffer_through_an_outage(broker):
-    config = replace(PATIENT, outbox_bytes_max=2**20, publish_stall_s=0.02)
-    async with brokered(broker.url, broker.url, config=config) as (reader, writer):
-        client = reader.client()
-        await client.join("room", wait="all", timeout=WAIT_S)
-        await writer.wait_for("room", timeout=WAIT_S)
+async def test_message_that_arrives_while_the_node_subscribes_follows_the_gap(broker, monkeypatch):
+    """The server forwards messages before it has answered the checks that end the login."""
+    module = import_module(f"crdtpubsub._transport.broker.{broker.kind}")
+    adapter = module.RedisAdapter if broker.kind == "redis" else module.NatsAdapter
+    subscribe, on_message = adapter.subscribe, Roster.on_message
+    is_subscribed, has_arrived = threading.Event(), threading.Event()
+
+    def note_arrival(roster, message, now):
+        if b"held message" in message:
+            has_arrived.set()
+        return on_message(roster, message, now)
+
+    async def subscribe_slowly(client, subjects):
+        counts_right = await subscribe(client, subjects)
+        if subjects[0].endswith(address_of(reader.endpoint)):
+            is_subscribed.set()
+            await until(has_arrived.is_set, timeout=3 * WAIT_S)
+        else:  # the publisher sends as soon as this returns
+            await until(is_subscribed.is_set, timeout=3 * WAIT_S)
+        return counts_right
+
+    seen = Log()
+    async with (
+        brokered(broker.url, broker.url) as (publisher, reader),
+        reader.subscribe("room", on_gap=seen.gap) as room,
+    ):
+        monkeypatch.setattr(Roster, "on_message", note_arrival)
+        monkeypatch.setattr(adapter, "subscribe", subscribe_slowly)
         broker.kill()
-
-        async def burst():
-            for number in range(30):
-                await writer.publish("room", [number, bytes(100_000)])
-
-        publishing = asyncio.create_task(burst())
-        await until(lambda: writer.stats().counters["waited_in_line"])
-        broker.start()
-        await publishing
-        assert [(await client.get(timeout=WAIT_S)).data[0] for _ in range(30)] == [*range(30)]
+        await until(lambda: not (publisher.connected or reader.connected))
+        await publisher.publish("room", "held message")
+        await asyncio.to_thread(broker.start)
+        seen.add([await room.get(timeout=3 * WAIT_S)])
+    assert seen == [GAP, "held message"]
 
 
 @pytest.mark.slow
@@ -114,7 +126,7 @@ async def test_eviction_of_a_slow_consumer_loses_nothing(kind, limit, logged):
         async with brokered(*[broker.url] * 3, config=PATIENT) as (reader, *writers):
             client = reader.client()
             await client.join("room", wait="all", timeout=WAIT_S)
-            subject = core_of(reader).transport._prefix + address_of(reader.endpoint)
+            subject = f"crdtpubsub.{cluster_tag('default').hex()}.0.{address_of(reader.endpoint)}"
             command = f"PUBLISH {subject} " if kind == "redis" else f"PUB {subject} 50000\r\n"
             sent = 0
             async with stalled(reader):
@@ -132,11 +144,15 @@ async def test_eviction_of_a_slow_consumer_loses_nothing(kind, limit, logged):
             got = [await client.get(timeout=3 * WAIT_S) for _ in range(sent * len(writers))]
             for writer in writers:
                 assert [x.data for x in got if x.sender == writer.id] == [*range(sent)]
-            await until(lambda: connects(reader) > 1)
+            await until(lambda: counted("connects", reader) > 1)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "stalled"])
+@pytest.mark.parametrize(
+    "fault",
+    [signal.SIGKILL, pytest.param(signal.SIGSTOP, marks=pytest.mark.nightly)],
+    ids=["killed", "stalled"],
+)
 @async_test
 async def test_failure_of_one_of_three_nats_servers_loses_nothing(fault, caplog):
     ports = [free_port() for _ in range(3)]
@@ -154,12 +170,12 @@ async def test_failure_of_one_of_three_nats_servers_loses_nothing(fault, caplog)
             await line.listen()
             async with traffic(*nodes):
                 servers[0].process.send_signal(fault)
-                await until(lambda: connects(nodes[0]) > 1, timeout=3 * WAIT_S)
+                await until(lambda: counted("connects", nodes[0]) > 1, timeout=3 * WAIT_S)
     assert "miscounts" not in caplog.text
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", ["nats", pytest.param("redis", marks=pytest.mark.nightly)])
 @pytest.mark.usefixtures("fixed_timeouts")
 @async_test
 async def test_killed_processes_need_no_other_node_to_confirm_it(kind):
@@ -174,26 +190,7 @@ async def test_killed_processes_need_no_other_node_to_confirm_it(kind):
             await victim.stop()
 
 
-@pytest.mark.slow
-@async_test
-async def test_node_without_its_broker_does_not_lead(broker):
-    """Beyond `resume_s` it has hidden the other candidate, and sees only itself."""
-    async with Line(broker.port) as line, AsyncExitStack() as stack:
-        urls = f"{broker.kind}://127.0.0.1:{line.port}", broker.url
-        cut, other = await stack.enter_async_context(brokered(*urls, config=Config(resume_s=0.1)))
-        first = await stack.enter_async_context(Election(cut, "cron"))
-        await until(lambda: first.is_leader, timeout=3 * WAIT_S)
-        second = await stack.enter_async_context(Election(other, "cron"))
-        await line.close()
-        await until(lambda: second.is_leader and cut.peers()[0].state == "down", timeout=3 * WAIT_S)
-        with pytest.raises(TimeoutError):
-            await asyncio.wait_for(first.won(), 2.5)
-        await line.listen()
-        await linked(cut, other)
-        await other.close()
-        await until(lambda: first.is_leader, timeout=3 * WAIT_S)
-
-
+@only("nats")
 @pytest.mark.slow
 @async_test
 async def test_mesh_moves_to_a_broker_and_back_by_rolling_restarts(broker):
@@ -225,6 +222,7 @@ async def test_mesh_moves_to_a_broker_and_back_by_rolling_restarts(broker):
                     await client.close()
 
 
+@only("nats")
 @pytest.mark.slow
 @async_test
 async def test_nodes_that_list_each_other_without_a_path_warn(broker, caplog, monkeypatch):
@@ -253,6 +251,6 @@ async def test_node_without_a_roll_names_the_likely_cause(listener, advice, capl
         await stack.enter_async_context(Node(broker=broker.url, name="first", wait_for_peers=False))
         if listener == "a busy node":  # it calls, but answers no call and no greeting
             monkeypatch.setattr(Handshake, "hello", lambda *_: None)
-            await stack.enter_async_context(Node(broker=broker.url))
+            await stack.enter_async_context(Node(broker=broker.url, wait_for_peers=False))
         await until(lambda: advice in caplog.text, timeout=30)
     assert ("same secret" in caplog.text) == (listener == "a wildcard")

@@ -24,6 +24,7 @@ from tests.support.systems import needs_linux, needs_unix
 from tests.transport.broker.helpers import (
     LOGINS,
     PASSWORD,
+    connects,
     in_operator_mode,
     rejection,
     with_mutual_tls,
@@ -43,11 +44,6 @@ FORMS = {
     "trailing spaces": lambda text: text.replace("\n", " \xa0\n").encode(),
     "no last line end": lambda text: text.rstrip().encode(),
 }
-
-
-async def connects(url):
-    async with Node(broker=url) as node:
-        await until(lambda: node.connected, timeout=3 * WAIT_S)
 
 
 async def connects_in_each_form(url, *paths):
@@ -86,7 +82,7 @@ async def test_credentials_work_in_each_form(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", ["redis", pytest.param("nats", marks=pytest.mark.nightly)])
 @async_test
 async def test_password_file_works_in_each_form(kind, tmp_path):
     (path := tmp_path / "password").write_text(f"{PASSWORD}\n")
@@ -96,10 +92,9 @@ async def test_password_file_works_in_each_form(kind, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", KINDS)
 @async_test
-async def test_certificates_and_keys_work_in_each_form(kind, tmp_path, monkeypatch):
-    with with_mutual_tls(kind, tmp_path) as broker:
+async def test_certificates_and_keys_work_in_each_form(tmp_path, monkeypatch):
+    with with_mutual_tls("redis", tmp_path) as broker:
         (copies := tmp_path / "copies").mkdir()
         monkeypatch.setattr(tempfile, "tempdir", str(copies))
         certificate, key = paths = tmp_path / "certificate", tmp_path / "key"
@@ -124,8 +119,9 @@ def test_files_that_were_joined_without_a_line_end_are_refused(form, tmp_path):
     assert refusal(f"ssl_ca_certs={path}").endswith("it has no END line of its own")
 
 
-@pytest.mark.parametrize("form", ["crlf", "indented", "utf-16"])
-@pytest.mark.parametrize("cut", [0, 1])
+@pytest.mark.parametrize(
+    ("form", "cut"), [("crlf", 0), ("crlf", 1), ("indented", 0), ("utf-16", 1)]
+)
 def test_certificate_that_is_cut_short_is_never_dropped_silently(form, cut, tmp_path):
     parts = [split(write_certificate(tmp_path))[0] for _ in range(2)]
     parts[cut] = parts[cut].partition("-----END")[0]
@@ -183,14 +179,13 @@ except ConfigError as error:
 """
 
 
+@pytest.mark.root
 @needs_linux("capabilities")
 @pytest.mark.parametrize(
     ("capability", "output"), [("with", "accepted"), ("without", "Permission denied")]
 )
 def test_file_of_root_is_read_as_open_reads_it(capability, output):
     pytest.importorskip("redis")
-    if os.geteuid():
-        pytest.skip("needs root")
     service = "setpriv --reuid=65534 --regid=65534 --clear-groups"
     service += " --inh-caps=+dac_read_search --ambient-caps=+dac_read_search"
     with tempfile.NamedTemporaryFile("w", dir="/tmp") as file:

@@ -1,5 +1,6 @@
 """The framer cuts any stream alike, however it is split, and survives any bytes."""
 
+from contextlib import suppress
 from itertools import pairwise
 from unittest.mock import patch
 
@@ -62,9 +63,12 @@ redis_units = st.one_of(
 splits = st.lists(st.integers(0, 300))
 
 
+def reads(data, offsets):
+    return [data[start:end] for start, end in pairwise([0, *sorted(offsets), None])]
+
+
 def feed(framer, data, offsets):
-    parts = [data[start:end] for start, end in pairwise([0, *sorted(offsets), None])]
-    return [unit for part in parts for unit in framer.feed(part)]
+    return [unit for part in reads(data, offsets) for unit in framer.feed(part)]
 
 
 @pytest.mark.slow
@@ -83,13 +87,13 @@ def test_units_do_not_depend_on_the_reads(cut, units, data, offsets):
 def test_any_input_is_cut_or_rejected_in_bounded_memory(cut, units, data, offsets):
     pieces = bodies | st.builds(lambda unit, end: unit[0][:end], units, st.integers(0, 40))
     stream, framer = b"".join(data.draw(st.lists(pieces))), Framer(cut)
-    with patch.object(framing, "UNIT_BYTES_MAX", 64):
-        try:
-            found = feed(framer, stream, offsets)
-        except ConnectionError:
-            return
-    assert sum([len(body) for _, _, body in found]) + len(framer._rest) <= len(stream)
-    assert len(framer._rest) <= 64
+    found, unfinished_bytes = [], 0
+    with patch.object(framing, "UNIT_BYTES_MAX", 64), suppress(ConnectionError):
+        for part in reads(stream, offsets):
+            found += (cut_now := framer.feed(part))
+            unfinished_bytes = 0 if cut_now else unfinished_bytes + len(part)
+            assert unfinished_bytes <= 64
+    assert sum([len(body) for _, _, body in found]) <= len(stream)
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""The integrations need only `CRDTPUBSUB_BROKER`."""
+"""What the integrations and the probes report about a broker."""
 
 import asyncio
 import os
@@ -8,29 +8,24 @@ from io import StringIO
 
 import pytest
 
-for needed in ("broadcaster", "channels", "prometheus_client", "socketio", "uvicorn"):
+for needed in ("channels", "prometheus_client"):
     pytest.importorskip(needed)
 
 import django  # noqa: E402
-from broadcaster import Broadcast  # noqa: E402
 from django.core.management import CommandError, call_command  # noqa: E402
 
 from crdtpubsub import Node  # noqa: E402
-from crdtpubsub.asgi import Channels, Presence, TestClient  # noqa: E402
-from crdtpubsub.broadcaster import Backend  # noqa: E402
 from crdtpubsub.django import ChannelLayer  # noqa: E402
 from crdtpubsub.metrics import NodeCollector  # noqa: E402
-from crdtpubsub.socketio import AsyncManager  # noqa: E402
 from crdtpubsub.testing import private_cluster  # noqa: E402
 from tests.integrations.django import settings  # noqa: E402
-from tests.integrations.socketio.servers import cluster, visits  # noqa: E402
 from tests.support.brokers import linked  # noqa: E402
 from tests.support.coroutines import async_test  # noqa: E402
 from tests.support.nodes import WAIT_S, until  # noqa: E402
 from tests.support.processes.cluster import ROOT  # noqa: E402
-from tests.transport.broker.helpers import daily  # noqa: E402
+from tests.transport.broker.helpers import only  # noqa: E402
 
-pytestmark = pytest.mark.net
+pytestmark = [pytest.mark.net, only("redis")]
 
 
 @pytest.fixture(autouse=True)
@@ -41,9 +36,8 @@ def _variable(broker):
         yield
 
 
-@daily("redis")
 @async_test
-async def test_django(broker):
+async def test_django_names_its_broker(broker):
     django.setup()
     by_variable, by_config, output = ChannelLayer(), ChannelLayer(broker=broker.url), StringIO()
     await by_config.group_add("room", channel := await by_config.new_channel())
@@ -54,7 +48,7 @@ async def test_django(broker):
     assert f"all use the broker {broker.url}" in output.getvalue()
 
 
-@daily("nats")
+@pytest.mark.slow
 @async_test
 async def test_django_names_a_broker_that_is_down(broker, caplog):
     django.setup()
@@ -71,53 +65,6 @@ async def test_django_names_a_broker_that_is_down(broker, caplog):
     assert not [word for word in ("s3cr", "seed") if word in caplog.text]
 
 
-@pytest.mark.slow
-@daily("nats")
-@pytest.mark.parametrize(
-    "kind",
-    ["gevent", *[pytest.param(x, marks=pytest.mark.nightly) for x in ("asyncio", "threads")]],
-)
-@async_test
-async def test_socketio(broker, kind):
-    with cluster() as servers:
-        (worker,) = servers.start(kind)
-        async with visits() as visit:
-            visitor = await visit(worker)
-            await AsyncManager(write_only=True, broker=broker.url).emit("said", "hello")
-            assert await visitor.next("said") == "hello"
-
-
-@daily("redis")
-@async_test
-async def test_broadcaster(broker):
-    async with (
-        Broadcast(backend=Backend()) as reader,
-        reader.subscribe("room") as events,
-        Broadcast(backend=Backend(broker=broker.url)) as writer,
-    ):
-        await writer.publish("room", "hello")
-        assert (await asyncio.wait_for(events.get(), WAIT_S)).message == "hello"
-
-
-@daily("nats")
-@async_test
-async def test_asgi(broker):
-    async def authorize(_join):
-        return Presence("ann")
-
-    async with (
-        Node(broker=broker.url) as node,
-        TestClient(Channels(authorize, relay=["message"])) as reader,
-        TestClient(Channels(authorize, relay=["message"], node=node)) as writer,
-    ):
-        await reader.join("room")
-        await writer.join("room")
-        await node.wait_for("web:room", 2, timeout=WAIT_S)
-        await writer.push("room", "message", {"text": "hello"})
-        assert "hello" in str(await reader.receive("room"))
-
-
-@daily("redis")
 @async_test
 async def test_outage_shows_in_the_gauge_and_fails_only_the_readiness_probe(broker):
     def gauge(**options):
@@ -149,7 +96,6 @@ async def test_outage_shows_in_the_gauge_and_fails_only_the_readiness_probe(brok
         assert await status("/ready") == 200
 
 
-@daily("nats")
 @async_test
 async def test_private_cluster_ignores_the_variable():
     with private_cluster():

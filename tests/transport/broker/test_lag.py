@@ -21,7 +21,7 @@ from crdtpubsub.names import VIA
 from tests.support.coroutines import async_test
 from tests.support.lines import Line
 from tests.support.nodes import WAIT_S, until
-from tests.transport.broker.helpers import daily
+from tests.transport.broker.helpers import only
 
 
 def test_patience_is_shortest_until_the_broker_is_slow_and_again_afterwards():
@@ -155,7 +155,8 @@ class LateLine(Line):
 
 
 @pytest.mark.net
-@daily("nats")
+@pytest.mark.slow
+@only("nats")
 @async_test
 async def test_node_connects_to_a_server_that_always_answers_beyond_its_patience(
     broker, monkeypatch

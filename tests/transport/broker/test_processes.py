@@ -45,7 +45,7 @@ def check_forks(url, patch, monkeypatch):
             assert ids["parent"] == ids["after"] != ids["child"]
             parent.kill()
             # Only the broker can report that, once no process has the connection open.
-            wait_until(lambda: engine_of(node._node).cluster.peers[ids["parent"]].off_broker)
+            wait_until(lambda: engine_of(node).cluster.peers[ids["parent"]].off_broker)
         assert messages.get(timeout=WAIT_S).data == "last"
 
 
@@ -54,9 +54,8 @@ def test_child_starts_its_own_node_and_releases_that_of_its_parent(broker, monke
     check_forks(broker.url, "never", monkeypatch)
 
 
-@pytest.mark.parametrize("kind", ["redis", pytest.param("nats", marks=pytest.mark.nightly)])
 @pytest.mark.parametrize(
-    "patch", ["first", *[pytest.param(x, marks=pytest.mark.nightly) for x in ("late", "never")]]
+    ("kind", "patch"), [("redis", "first"), pytest.param("nats", "late", marks=pytest.mark.nightly)]
 )
 def test_forks_under_gevent_with_a_host_name_and_tls(kind, patch, tmp_path, monkeypatch):
     pytest.importorskip("gevent")

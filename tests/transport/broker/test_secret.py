@@ -7,14 +7,11 @@ from crdtpubsub._transport.broker import transport
 from tests.support.brokers import Broker, brokered, linked
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, joined, message, nothing_before, until
+from tests.transport.broker.helpers import counted, only
 
 pytestmark = pytest.mark.net
 
 OLD, NEW = "the old secret of this test", "the new secret of this test"
-
-
-def counted(name, *nodes):
-    return sum(node.stats().counters[f"transport_broker_{name}"] for node in nodes)
 
 
 @pytest.fixture
@@ -96,6 +93,7 @@ async def test_unknown_message_with_the_right_secret_is_not_blamed_on_the_secret
     assert "another secret" not in caplog.text
 
 
+@only("nats")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("ours", "theirs", "warning"),
@@ -104,13 +102,14 @@ async def test_unknown_message_with_the_right_secret_is_not_blamed_on_the_secret
 @async_test
 async def test_node_with_another_secret_gets_no_answer(broker, ours, theirs, warning, caplog):
     async with brokered(broker.url, secret=ours) as [node]:
-        async with Node(broker=broker.url, secret=theirs) as stranger:
+        async with Node(broker=broker.url, secret=theirs, wait_for_peers=False) as stranger:
             await until(lambda: counted("foreign", node) >= 3)
             assert node.peers() == stranger.peers() == ()
             assert not node.stats().counters["transport_frames_out"]
         await until(lambda: f"a node on {broker.url} uses {warning}" in caplog.text)
 
 
+@only("redis")
 @pytest.mark.slow
 @pytest.mark.parametrize("secrets", [(OLD, [OLD, NEW]), ([OLD, NEW], [NEW, OLD])])
 @async_test

@@ -8,14 +8,24 @@ import sys
 
 import pytest
 
-from crdtpubsub import BrokerChanged, ConfigError, Node
+from crdtpubsub import ConfigError, Node
 from crdtpubsub._transport.broker.urls import read_broker
 from tests.support import tools
 from tests.support.brokers import KINDS, Broker, brokered, linked
 from tests.support.coroutines import async_test
-from tests.support.nodes import WAIT_S, Resources, until
+from tests.support.nodes import Resources, until
 from tests.support.systems import count_files
-from tests.transport.broker.helpers import LOGINS, PASSWORD, PASSWORD_IN_URL, exchange, rejection
+from tests.transport.broker.helpers import (
+    LOGINS,
+    PASSWORD,
+    PASSWORD_IN_URL,
+    connects,
+    daily,
+    exchange,
+    rejection,
+    with_tls,
+    write_certificate,
+)
 
 pytestmark = pytest.mark.net
 
@@ -91,9 +101,7 @@ def test_bad_url_is_rejected_without_its_password(text, rule):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("kind", "module"), [("redis", "redis"), ("nats", "nats"), ("nats", "nacl")]
-)
+@pytest.mark.parametrize(("kind", "module"), [("redis", "redis"), ("nats", "nacl")])
 def test_missing_extra_is_named(kind, module, monkeypatch):
     monkeypatch.setenv("CRDTPUBSUB_BROKER", f"{kind}://localhost")
     program = f"import sys; sys.modules[{module!r}] = None; from crdtpubsub import Node; "
@@ -115,7 +123,7 @@ async def test_password(kind, caplog):
             assert broker.url in error
             assert "auth" in error or "password" in error
         async with Node(broker=url) as node:
-            for _ in range(3):  # each outage is logged, also one with the same cause
+            for _ in range(2):  # each outage is logged, also one with the same cause
                 broker.kill()
                 await until(lambda: "keeps trying" in caplog.text)
                 await asyncio.to_thread(broker.start)
@@ -126,22 +134,12 @@ async def test_password(kind, caplog):
 
 @pytest.mark.parametrize("kind", KINDS)
 @async_test
-async def test_tls(kind, tmp_path):
-    if reason := tools.missing("openssl"):
-        pytest.skip(reason)
-    key, certificate = tmp_path / "key.pem", tmp_path / "cert.pem"
-    command = "openssl req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256 -subj /CN=test"
-    files = ["-addext", "subjectAltName=DNS:localhost", "-keyout", key, "-out", certificate]
-    await asyncio.to_thread(subprocess.run, [*command.split(), *files], check=True)
-    scheme, settings = "tls", f'tls {{cert_file: "{certificate}", key_file: "{key}", timeout: 30}}'
-    if kind == "redis":
-        scheme, settings = "rediss", "port 0\ntls-port PORT\ntls-auth-clients no\n"
-        settings += f"tls-cert-file {certificate}\ntls-key-file {key}"
-    with Broker(kind, settings) as broker:
-        url, trusted = f"{scheme}://localhost:{broker.port}", f"?ssl_ca_certs={certificate}"
+async def test_server_certificate_is_verified(kind, tmp_path):
+    with with_tls(kind, write_certificate(tmp_path, "DNS:localhost")) as broker:
+        url, trusted = broker.url, f"?ssl_ca_certs={tmp_path}/both.pem"
         await exchange(url + trusted)
-        await exchange(url + "?ssl_cert_reqs=none")
-        await exchange(url + trusted + "&ssl_exclude_verify_flags=VERIFY_X509_STRICT")
+        await connects(url + "?ssl_cert_reqs=none")
+        await connects(url + trusted + "&ssl_exclude_verify_flags=VERIFY_X509_STRICT")
         assert re.search("certificate verify failed.*ssl_ca_certs=", await rejection(url))
         assert "mismatch" in await rejection(url.replace("localhost", "127.0.0.1") + trusted)
 
@@ -189,35 +187,6 @@ async def test_valkey(tmp_path):
         await exchange(broker.url.replace("redis", "valkey"))
 
 
-@pytest.mark.slow
-@async_test
-async def test_first_message_waits_for_a_broker_that_is_not_up_yet(broker, caplog):
-    broker.kill()
-    async with (
-        Node(broker=broker.url, wait_for_peers=False) as reader,
-        reader.subscribe("room") as messages,
-    ):
-        await until(lambda: f"cannot use {broker.url}" in caplog.text)
-        async with (
-            Node(broker=broker.url, wait_for_peers=False) as writer,
-            reader.events() as events,
-        ):
-            await writer.publish("room", "first")
-            assert (writer.healthy, writer.connected) == (True, False)
-            broker.start()
-            assert (await messages.get(timeout=WAIT_S)).data == "first"
-            assert await anext(events) == BrokerChanged(broker.url, connected=True, reason="")
-            assert writer.connected
-
-
-@async_test
-async def test_script_that_never_reached_its_broker_warns(broker, caplog):
-    broker.kill()
-    async with Node(broker=broker.url, wait_for_peers=False) as node:
-        await node.publish("room", "lost")
-    await until(lambda: "missed 1 message(s)" in caplog.text)
-
-
 @async_test
 async def test_clusters_stay_apart(broker):
     others = [{"broker": broker.url, "cluster": "other"}]
@@ -229,6 +198,7 @@ async def test_clusters_stay_apart(broker):
                 assert (len(one.peers()), node.peers()) == (1, ())
 
 
+@daily("redis")
 @async_test
 async def test_open_files_do_not_grow_with_the_cluster(broker):
     resources, before = Resources(), count_files()

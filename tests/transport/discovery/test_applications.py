@@ -7,9 +7,11 @@ from contextlib import ExitStack, closing
 import pytest
 
 from crdtpubsub import Config, ConfigError, SyncNode
+from crdtpubsub._runtime.io.scanner import Scanner
 from crdtpubsub._transport.discovery.local import RUNTIME_DIR
 from crdtpubsub._transport.discovery.seeds import rendezvous
 from crdtpubsub.cli.__main__ import main
+from tests.support.brokers import Broker
 from tests.support.internals import runtime_of
 from tests.support.nodes import WAIT_S, wait_until
 from tests.support.systems import needs_unix, short_directory
@@ -32,6 +34,12 @@ def start(monkeypatch, tmp_path):
             return stack.enter_context(node)
 
         yield start
+
+
+@pytest.fixture
+def broker():
+    with Broker("nats") as server:
+        yield server
 
 
 def assert_connected(a, b):
@@ -81,10 +89,10 @@ def test_runtime_directory_counts_as_a_name(start, monkeypatch):
 def test_applications_stay_apart_if_one_started_while_the_directory_was_deleted(start):
     config = Config(discovery_interval_s=0.02)
     shop = start("shop", config=config)
-    scanner = runtime_of(shop).addresses._scanner
+    scanners = set()
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(type(scanner), "start", lambda _: None)
-        wait_until(lambda: not scanner.is_busy)
+        patch.setattr(Scanner, "start", lambda scanner, *_: scanners.add(scanner))
+        wait_until(lambda: scanners and not any(x.is_busy for x in scanners))
         shutil.rmtree(rendezvous("default").base)
         blog = start("blog", config=config)
     for node in (shop, blog):

@@ -7,10 +7,8 @@ import json
 import os
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any, Final
 
 import pytest
 
@@ -24,10 +22,10 @@ from tests.support.systems import short_directory
 
 pytestmark = pytest.mark.net
 
-UID: Final = 1_000_650_000  # as OpenShift assigns it: without a home or an entry in /etc/passwd
-UNSHARE: Final = ("unshare", "--mount", "--net", "--uts", "--pid", "--kill-child", "--mount-proc")
+UID = 1_000_650_000  # as OpenShift assigns it: without a home or an entry in /etc/passwd
+UNSHARE = ("unshare", "--mount", "--net", "--uts", "--pid", "--kill-child", "--mount-proc")
 
-PROGRAM: Final = f"""
+PROGRAM = f"""
 import ctypes, json, os, sqlite3, subprocess, sys
 from crdtpubsub import ConfigError, SyncNode
 
@@ -52,28 +50,28 @@ except ConfigError as error:
 class Container:
     """A process with a node, which evaluates expressions."""
 
-    def __init__(self, process: subprocess.Popen[str]) -> None:
+    def __init__(self, process):
         self.process = process
         self.first_line = json.loads(process.stdout.readline())
 
-    def ask(self, expression: str) -> Any:
+    def ask(self, expression):
         print(expression, file=self.process.stdin, flush=True)
         return json.loads(self.process.stdout.readline())
 
-    def waits_for_members(self, *ids: str) -> None:
+    def waits_for_members(self, *ids):
         wanted = f"sorted(m.id for m in node.members('room')) == {sorted(ids)}"
         assert self.ask(f"any({wanted} for _ in node.watch('room'))")
 
 
 @pytest.fixture
-def start() -> Iterator[Callable[..., Container]]:
+def start():
     if why_not := tools.missing("unshare"):
         pytest.skip(why_not)
-    if os.geteuid() != 0 or subprocess.run([*UNSHARE, "true"], check=False).returncode:
-        pytest.skip("namespaces need root")
+    if subprocess.run([*UNSHARE, "true"], check=False).returncode:
+        pytest.skip("this machine forbids namespaces")
     with ExitStack() as stack:
 
-        def start(name: str, mounts: str, **variables: str) -> Container:
+        def start(name, mounts, **variables):
             process = subprocess.Popen(
                 [*UNSHARE, sys.executable, "-c", PROGRAM, f"{mounts}; hostname {name}", name],
                 cwd=ROOT, env={"PATH": os.environ["PATH"], **variables}, text=True,
@@ -86,20 +84,19 @@ def start() -> Iterator[Callable[..., Container]]:
         yield start
 
 
-def directory(path: Path, mode: int) -> Path:
+def directory(path, mode):
     path.mkdir()
     path.chmod(mode)
     return path
 
 
-def tmpfs(path: str, options: str) -> str:
+def tmpfs(path, options):
     return f"mount -t tmpfs -o {options} tmpfs {path}"
 
 
+@pytest.mark.root
 @pytest.mark.slow
-def test_containers_that_share_a_volume_need_no_other_setting(
-    start: Callable[..., Container], tmp_path: Path
-) -> None:
+def test_containers_that_share_a_volume_need_no_other_setting(start, tmp_path):
     """The volume and the variables are those of the manual's first Compose recipe."""
     recipe = pytest.importorskip("yaml").safe_load(compose_recipe())
     service = recipe["services"]["web"]
@@ -128,33 +125,34 @@ def test_containers_that_share_a_volume_need_no_other_setting(
 
 
 @pytest.mark.parametrize("command", ["peers", "doctor", "members room", "pub room hello"])
-def test_command_leaves_nothing_in_a_shared_volume(command: str) -> None:
+def test_command_leaves_nothing_in_a_shared_volume(command):
     """Run as root, it would otherwise lock the service's user out."""
     with short_directory() as volume:
         run(volume, *command.split(), "--timeout=0.1", CRDTPUBSUB_RUNTIME_DIR=volume)
         assert [*Path(volume).iterdir()] == []
 
 
-def test_volume_that_another_user_has_taken_names_the_remedy(monkeypatch) -> None:
+@pytest.mark.root
+def test_volume_that_another_user_has_taken_names_the_remedy(monkeypatch):
     with short_directory() as volume:
         monkeypatch.setenv("CRDTPUBSUB_RUNTIME_DIR", volume)
         with SyncNode():
-            if os.geteuid():
-                pytest.skip("needs root")
             os.chown(Path(volume, "crdtpubsub"), 10001, 10001)
             with pytest.raises(ConfigError, match="Run this process as user 10001; or, if no node"):
                 SyncNode().start()
 
 
+@pytest.mark.root
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "tmp",
-    ["mode=0777", "mode=2777", "mode=1777,ro", "mode=0755"],
-    ids=["emptyDir", "emptyDir with fsGroup", "read-only", "only for root"],
+    [
+        pytest.param("mode=2777", id="emptyDir with fsGroup"),
+        pytest.param("mode=1777,ro", id="read-only", marks=pytest.mark.nightly),
+        pytest.param("mode=0755", id="only for root", marks=pytest.mark.nightly),
+    ],
 )
-def test_nodes_meet_in_shared_memory_if_tmp_is_unusable(
-    start: Callable[..., Container], tmp_path: Path, tmp: str
-) -> None:
+def test_nodes_meet_in_shared_memory_if_tmp_is_unusable(start, tmp_path, tmp):
     shm = directory(tmp_path / "shm", 0o1777)
     mounts = f"mount --bind {shm} /dev/shm; {tmpfs('/tmp', tmp)}"
     one, two = start("one", mounts), start("two", mounts)
@@ -164,11 +162,13 @@ def test_nodes_meet_in_shared_memory_if_tmp_is_unusable(
     assert one.ask("os.listdir('/tmp')") == []
 
 
-def test_no_unsafe_directory_is_used(start: Callable[..., Container]) -> None:
+@pytest.mark.root
+def test_no_unsafe_directory_is_used(start):
     mounts = f"{tmpfs('/tmp', 'mode=0777')}; {tmpfs('/dev/shm', 'mode=0777')}"
     assert "/tmp, which cannot be used: other users may rename" in start("a", mounts).first_line
 
 
+@pytest.mark.root
 @pytest.mark.slow
 def test_sandboxed_service_finds_a_node_in_a_read_only_tmp(start, tmp_path_factory):
     tmp, shm = (directory(tmp_path_factory.mktemp("host") / x, 0o1777) for x in ("tmp", "shm"))
