@@ -8,6 +8,16 @@ import pytest
 
 from crdtpubsub import ClosedError, Config, Node
 from tests.contract.helpers import data_of
+from tests.contract.messages.floods import (
+    BLOB,
+    FLOOD,
+    LIMIT,
+    MIB,
+    blocked,
+    flood,
+    read_slowly,
+    waits_of,
+)
 from tests.contract.messages.helpers import read, running_worker, warnings_in
 from tests.contract.setups import also_on, not_on
 from tests.support.coroutines import async_test
@@ -17,43 +27,8 @@ from tests.support.processes.remote import Remote
 
 pytestmark = pytest.mark.net
 
-MIB = 2**20
-BLOB = bytes(MIB)
-FLOOD = 100
-"""So many blobs overflow a default queue."""
-LIMIT = 64 * MIB
-
 one_or_two_nodes = pytest.mark.parametrize("size", [1, 2], ids=["same node", "other node"])
 needs_tasks = not_on("blocking", reason="the test orders or cancels its calls as tasks")
-
-
-async def flood(publisher, channel="feed", count=FLOOD, **options):
-    for number in range(count):
-        await publisher.publish(channel, [number, BLOB], **options)
-
-
-async def read_slowly(messages, count=FLOOD):
-    """Read, and return the numbers and the most that was queued."""
-    client = getattr(messages, "client", messages)
-    numbers = []
-    peak_bytes = 0
-    while len(numbers) < count and not client.dropped:
-        numbers.append((await messages.get(timeout=WAIT_S)).data[0])
-        peak_bytes = max(peak_bytes, client.pending_bytes)
-        await asyncio.sleep(0.005)  # the work
-    return numbers, peak_bytes
-
-
-async def blocked(publishing, messages):
-    """Return the task of a publisher once that has filled the queue of a paused reader."""
-    await stop_reading(messages)
-    task = asyncio.create_task(publishing)
-    await until(lambda: getattr(messages, "client", messages).pending_bytes > LIMIT * 3 / 4)
-    return task
-
-
-def waits_of(scope):
-    return scope.node.stats().counters["waited_for_reader"]
 
 
 CALLS = {
@@ -98,6 +73,14 @@ async def test_each_kind_of_call_waits_for_a_slow_reader(call, size):
 
 @pytest.mark.slow
 @async_test
+async def test_sharded_publisher_waits_for_a_pattern_on_channels_that_it_has_not_used():
+    async with nodes(2) as cluster:
+        publisher, subscriber = [node.scope("s", sharded=True) for node in cluster]
+        await check_that_a_flood_waits_for_its_reader(publisher, subscriber, "new channels")
+
+
+@pytest.mark.slow
+@async_test
 async def test_concurrent_calls_of_three_nodes_overrun_no_reader(caplog):
     async with nodes(3) as cluster, cluster[0].subscribe("feed") as messages:
         sent = [(node, [(at, n), BLOB]) for n in range(70) for at, node in enumerate(cluster)]
@@ -107,24 +90,6 @@ async def test_concurrent_calls_of_three_nodes_overrun_no_reader(caplog):
         assert [number for source, number in received if source == at] == [*range(70)]
     assert {receipt.members for receipt in receipts} == {1}
     assert warnings_in(caplog) == []
-
-
-@pytest.mark.slow
-@async_test
-async def test_pipeline_keeps_to_the_pace_of_its_end():
-    async with nodes(3) as (first, middle, last):
-
-        async def forward(messages):
-            async for message in messages:
-                await middle.publish("out", message.data)
-
-        async with middle.subscribe("feed") as messages, last.subscribe("out") as results:
-            forwarding = asyncio.create_task(forward(messages))
-            (numbers, _), _ = await asyncio.gather(
-                read_slowly(results, 2 * FLOOD), flood(first, count=2 * FLOOD)
-            )
-        await forwarding
-        assert numbers == [*range(2 * FLOOD)]
 
 
 # ---------------------------------------------------------------- a small queue that waits
@@ -316,116 +281,6 @@ async def test_small_messages_that_do_not_wait_keep_to_the_limit_in_messages():
         for number in range(5000):
             node.publish_nowait("feed", number)
         assert feed.client.pending == 1000
-
-
-# ---------------------------------------------------------------- readers that publish
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("has_read", [False, True])
-@async_test
-async def test_task_does_not_wait_for_its_own_queue(has_read):
-    async with nodes(1) as (node,), node.subscribe("feed") as messages:
-        if has_read:
-            await node.publish("feed", "first")
-            await messages.get()
-        await flood(node, count=40)
-        assert waits_of(node) == 0
-        async with asyncio.timeout(WAIT_S):  # it waits only briefly before the queue overflows
-            await flood(node)
-
-
-@pytest.mark.parametrize("has_read", [False, True])
-@async_test
-async def test_publisher_waits_for_the_task_to_which_it_has_handed_its_queue(has_read):
-    async with nodes(1) as (node,), node.subscribe("feed") as messages:
-        if has_read:
-            await node.publish("feed", "first")
-            await messages.get()
-
-        async def read_late():
-            await until(lambda: waits_of(node))
-            return await read_slowly(messages)
-
-        reading = asyncio.create_task(read_late())
-        await flood(node)
-        assert (await reading)[0] == [*range(FLOOD)]
-
-
-async def in_task(awaitable):
-    (task,), _ = await asyncio.wait([asyncio.ensure_future(awaitable)])
-    return task.result()
-
-
-async def in_group(coroutine):
-    async with asyncio.TaskGroup() as tasks:
-        tasks.create_task(coroutine)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("style", ["get in a task", "step in a task", "group", "second loop"])
-@async_test
-async def test_reader_that_publishes_to_its_flooded_channel_goes_on(style):
-    async with nodes(2) as (node, feeder), node.subscribe("feed") as messages:
-        steps = aiter(messages)
-        await node.publish("feed", "first")
-        await anext(steps)
-        if style == "second loop":
-            await node.publish("feed", "second")
-
-            async def read_one():
-                await anext(aiter(messages))
-
-            await asyncio.create_task(read_one())
-        flooding = asyncio.create_task(flood(feeder))
-        finished = []
-        async with asyncio.timeout(2 * WAIT_S):
-            while len(finished) < FLOOD:
-                reading = messages.get() if style == "get in a task" else anext(steps)
-                number, blob, *hops = (
-                    await (in_task(reading) if "task" in style else reading)
-                ).data
-                await asyncio.sleep(0.003)  # the work
-                if hops:
-                    finished.append(number)
-                else:
-                    publishing = node.publish("feed", [number, blob, None])
-                    await (in_group(publishing) if style == "group" else publishing)
-        await flooding
-        assert finished == [*range(FLOOD)]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("stages", "count"), [(2, 1), (2, 3), pytest.param(3, 3, marks=pytest.mark.nightly)]
-)
-@async_test
-async def test_ring_with_a_feed_loses_nothing(stages, count):
-    """Each message goes around twice, while the feed adds more than all queues hold."""
-    total = 70 * stages
-    finished = []
-    reads = []
-    async with nodes(count) as made, asyncio.TaskGroup() as tasks:
-
-        async def forward(node, messages, to):
-            async for message in messages:
-                number, blob, *hops = message.data
-                reads.append(number)
-                if len(hops) == 2 * stages:
-                    finished.append(number)
-                else:
-                    await node.publish(to, [number, blob, *hops, None])
-
-        queues = [await made[at % count].subscribe(f"ring{at}") for at in range(stages)]
-        for at, messages in enumerate(queues):
-            tasks.create_task(forward(made[at % count], messages, f"ring{(at + 1) % stages}"))
-        tasks.create_task(flood(made[-1], "ring0", total))
-        while len(finished) < total:  # copying gigabytes may take long, but must not stop
-            await until(lambda: reads)
-            reads.clear()
-        assert finished == [*range(total)]
-        for messages in queues:
-            await messages.close()
 
 
 # ---------------------------------------------------------------- warnings, pauses and memory

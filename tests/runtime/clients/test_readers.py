@@ -184,7 +184,7 @@ async def test_tasks_of_a_stopped_loop_hold_up_no_message(is_closed):
         stopped = [loop.create_task(messages.get()) for _ in range(5)]
         await asyncio.to_thread(loop.run_until_complete, until(lambda: sleepers(messages) == 5))
         for task in stopped:
-            task._log_destroy_pending = False
+            task._log_destroy_pending = False  # noqa: SLF001
         if is_closed:
             loop.close()
         async with reading(messages, [messages.get() for _ in range(3)]) as tasks:
