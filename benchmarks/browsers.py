@@ -4,7 +4,6 @@ Setup     Two uvicorn processes with one worker each, the bare application and o
           compression. This process plays the browsers, with raw sockets; both take turns.
 Measures  Server CPU time, all threads: per round trip of 100 bytes with 100 concurrent browsers,
           and per delivery when one of 100 browsers sends to all. Memory per additional connection.
-          The CPU time of `disconnect` beside few and many connections, without a server.
 Excludes  The browsers. Handshakes and joins, except for their memory.
 Compares  With an application that sends back what it reads, and one that loops over its sockets.
 Run       python -m benchmarks.browsers --repeat 15
@@ -17,8 +16,6 @@ import socket
 import struct
 import time
 from collections.abc import Awaitable, Callable, MutableMapping
-from contextlib import AsyncExitStack
-from statistics import median
 from typing import Any, Final
 
 import uvicorn
@@ -27,7 +24,7 @@ from benchmarks.harness.command import Parser, run_command
 from benchmarks.harness.output import emit
 from benchmarks.harness.processes import Child, Children, Pipe, rss_bytes
 from benchmarks.harness.progress import steps
-from crdtpubsub.asgi import Channels, Join, Presence, Push, TestClient
+from crdtpubsub.asgi import Channels, Join, Presence, Push
 from crdtpubsub.testing import private_cluster
 
 TEXT: Final = "x" * 100
@@ -209,24 +206,6 @@ class Site:
             self.browsers.pop().close()
 
 
-async def disconnect_us(connections: int, repeat: int) -> float:
-    """Return the median CPU time from `disconnect` to the close frame, beside other users."""
-    channels, costs_s = ours(), []
-    async with AsyncExitStack() as stack:
-        others = [await stack.enter_async_context(TestClient(channels)) for _ in range(connections)]
-        for batch in range(0, connections, 250):
-            numbered = enumerate(others[batch : batch + 250], batch)
-            await asyncio.gather(*[x.join(f"room {n}", {"name": f"u{n}"}) for n, x in numbered])
-        for _ in range(repeat):
-            async with TestClient(channels) as leaving:
-                await leaving.join("room", {"name": "leaving"})
-                before = time.process_time()
-                await channels.disconnect("leaving")
-                await leaving.disconnected()
-                costs_s.append(time.process_time() - before)
-    return median(costs_s) * 1e6
-
-
 def main() -> None:
     """Run all questions, both servers in turn."""
     cli = Parser(__name__)
@@ -234,7 +213,6 @@ def main() -> None:
     cli.add_argument("--browsers", type=int, default=100)
     cli.add_argument("--rounds", type=int, default=10)
     cli.add_argument("--connections", type=int, default=500, help="for the memory")
-    cli.add_argument("--beside", type=int, nargs="*", default=[100, 5000], help="for disconnect")
     options = cli.parse_args()
     with Children() as children:
         sites = [Site(children.start(role), bare=bare) for role, bare in SERVERS]
@@ -256,10 +234,6 @@ def main() -> None:
             show(case, "cpu_us", runs)
         for site in sites:
             site.close()
-    for count in steps(options.beside, "disconnect beside {}"):
-        with private_cluster():
-            cost_us = asyncio.run(disconnect_us(count, options.repeat))
-        emit("browsers", f"disconnect beside {count} connections", ours_cpu_us=round(cost_us, 1))
 
 
 def show(case: str, unit: str, runs: list[list[float]]) -> None:

@@ -17,10 +17,10 @@ from functools import partial
 from random import Random
 from typing import Any, Final, NamedTuple, cast
 
-from benchmarks.growth_sim import MET_S, Crowd
 from benchmarks.harness.command import Parser, run_command
 from benchmarks.harness.output import emit
 from benchmarks.harness.progress import steps
+from benchmarks.harness.simulated import MET_S, Crowd
 from benchmarks.harness.stats import percentile
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.engine.effects import JoinsAcked, Progress

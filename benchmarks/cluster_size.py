@@ -1,14 +1,12 @@
-"""How long do many processes take to form a cluster, and to notice that half of them were killed?
+"""How long do many processes take to notice that half of them were killed?
 
 Setup     Processes on loopback with a secret and the default settings, forked after the import.
-          Each subscribes to one channel. They start all at once, or `--batch` at a time.
-Measures  Forming: from the first start until every node has a link to every other and lists its
-          member. Killing: from the first SIGKILL until the last survivor reports the last death.
-          In both, how often a running node was declared down, which must be 0.
-Excludes  The import of the library.
-Run       python -m benchmarks.cluster_size --nodes 100 150 --killed-of 40
-          python -m benchmarks.cluster_size --nodes 100 --batch 5 --killed-of 0
-Prints    A JSON line a case: formed_s or the median gone_s of `--repeat` runs, and false_downs.
+          Each subscribes to one channel.
+Measures  From the first SIGKILL until the last survivor reports the last death, and how often a
+          running node was declared down, which must be 0.
+Excludes  Forming the cluster.
+Run       python -m benchmarks.cluster_size --nodes 40
+Prints    A JSON line: the median gone_s of `--repeat` runs, and false_downs.
 """
 
 import asyncio
@@ -18,7 +16,7 @@ from time import monotonic
 from benchmarks.harness.command import Parser, run_command
 from benchmarks.harness.output import emit
 from benchmarks.harness.processes import Child, Children, Pipe
-from benchmarks.harness.progress import PROGRESS, steps
+from benchmarks.harness.progress import steps
 from crdtpubsub import Node, PeerDown
 from tests.support.ports import free_port
 
@@ -56,15 +54,12 @@ def _await_view(workers: list[Child], deaths: int = 0) -> list[float]:
     return [at for child in workers for at in child.receive(FORMING_MAX_S)]
 
 
-def _form(children: Children, nodes: int, batch: int) -> tuple[list[Child], int]:
+def _form(children: Children, nodes: int) -> list[Child]:
     seed = f"tcp://127.0.0.1:{free_port()}"
-    workers: list[Child] = []
-    false_downs = 0
-    while len(workers) < nodes:
-        for _ in range(min(batch, nodes - len(workers))):
-            workers.append(children.start(worker, "tcp://127.0.0.1:*" if workers else seed, seed))
-        false_downs = len(_await_view(workers))
-    return workers, false_downs
+    binds = [seed, *["tcp://127.0.0.1:*"] * (nodes - 1)]
+    workers = [children.start(worker, bind, seed) for bind in binds]
+    _await_view(workers)
+    return workers
 
 
 def _kill(workers: list[Child]) -> None:
@@ -72,20 +67,10 @@ def _kill(workers: list[Child]) -> None:
         child.process.kill()
 
 
-def forming(nodes: int, batch: int) -> None:
-    with Children() as children:
-        start = monotonic()
-        workers, false_downs = _form(children, nodes, batch)
-        formed_s = round(monotonic() - start, 1)
-        _kill(workers)
-    case = f"{nodes} nodes start " + ("at once" if batch >= nodes else f"{batch} at a time")
-    emit("cluster_size", case, formed_s=formed_s, false_downs=false_downs)
-
-
 def _kill_half(nodes: int) -> tuple[float, int]:
     """Return the time until all deaths were reported, and the number of false reports."""
     with Children() as children:
-        workers, _ = _form(children, nodes, nodes)
+        workers = _form(children, nodes)
         survivors, victims = workers[: nodes // 2], workers[nodes // 2 :]
         start = monotonic()
         _kill(victims)
@@ -94,28 +79,18 @@ def _kill_half(nodes: int) -> tuple[float, int]:
     return max(died_at) - start, len(died_at) - len(survivors) * len(victims)
 
 
-def killing(nodes: int, repeat: int) -> None:
-    runs = [_kill_half(nodes) for _ in range(repeat)]
+def main() -> None:
+    cli = Parser(__name__)
+    cli.add_argument("--nodes", type=int, default=40)
+    cli.add_argument("--repeat", type=int, default=5)
+    args = cli.parse_args()
+    runs = [_kill_half(args.nodes) for _ in steps(range(args.repeat), "run")]
     emit(
         "cluster_size",
-        f"{nodes - nodes // 2} of {nodes} nodes are killed",
+        f"{args.nodes - args.nodes // 2} of {args.nodes} nodes are killed",
         gone_s=round(median(gone_s for gone_s, _ in runs), 3),
         false_downs=sum(false_downs for _, false_downs in runs),
     )
-
-
-def main() -> None:
-    cli = Parser(__name__)
-    cli.add_argument("--nodes", type=int, nargs="*", default=[100])
-    cli.add_argument("--batch", type=int, help="start this many at a time; the default is all")
-    cli.add_argument("--killed-of", type=int, default=40, help="kill half of this many; 0: skip")
-    cli.add_argument("--repeat", type=int, default=5, help="runs of the killing")
-    args = cli.parse_args()
-    for nodes in steps(args.nodes, "forming {} nodes"):
-        forming(nodes, args.batch or nodes)
-    if args.killed_of:
-        with PROGRESS.step(f"killing half of {args.killed_of} nodes"):
-            killing(args.killed_of, args.repeat)
 
 
 if __name__ == "__main__":

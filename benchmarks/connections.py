@@ -3,17 +3,13 @@
 Setup     Processes on one host with the default settings. Each opens new rooms at its share of the
           rate, at random times, whether or not it keeps up. Once subscribed, it asks a random other
           process over UDP to publish one message there, and leaves a second after that has arrived.
-          With `--django`, rooms are groups of a channel layer. With `--watch`, each of our nodes
-          also watches a channel. With `--presence`, a user of another node enters that channel now
-          and then, and updates its metadata.
 Measures  CPU time of all processes and the broker for one room, idling included. The wait from a
           room's planned start until it is subscribed. Rooms that missed their message, and peers
           that were declared down. The wait for a few single rooms, three seconds after the last.
-          With `--presence`, the time until a watch reports the entry and the update.
 Excludes  Starting the processes.
-Compares  With nats-py, which flushes after subscribing; with `--django`, with the pub/sub layer of
-          channels_redis. `--tree` adds another checkout of this library. `--no-pipes-too` adds
-          this one with `pipe_peers_max=0`, where `subscribe` waits as it does among several hosts.
+Compares  With nats-py, which flushes after subscribing. `--tree` adds another checkout of this
+          library. `--no-pipes-too` adds this one with `pipe_peers_max=0`, where `subscribe` waits
+          as it does among several hosts.
 Run       python -m benchmarks.connections --nodes 8 --rates 20 500 --repeat 3 --tree old=../clone
           python -m benchmarks.connections --nodes 32 --rates 2000 --rooms 3000 --only ours
 Prints    A JSON line for each run. The systems take turns.
@@ -25,7 +21,6 @@ import os
 import subprocess
 import sys
 import tempfile
-from collections import defaultdict
 from contextlib import ExitStack
 from pathlib import Path
 from statistics import median
@@ -33,11 +28,11 @@ from time import sleep
 from typing import Any, Final
 
 from benchmarks.harness.arena import Arena
+from benchmarks.harness.cases import add_tree_option
 from benchmarks.harness.command import Parser, run_command
 from benchmarks.harness.output import ROOT, emit
 from benchmarks.harness.processes import cpu_seconds
 from benchmarks.harness.progress import steps
-from benchmarks.workloads import source_tree
 
 PROGRAM: Final = Path(__file__).parent / "workload" / "site_process.py"
 SETTLE_S: Final = 3.0
@@ -48,7 +43,6 @@ class Processes:
     def __init__(
         self, stack: ExitStack, options: dict[str, Any], variables: dict[str, str]
     ) -> None:
-        self.delays_s: defaultdict[str, list[float]] = defaultdict(list)
         self._children = [
             subprocess.Popen(
                 [sys.executable, "-P", PROGRAM, json.dumps({**options, "index": index})],
@@ -74,24 +68,19 @@ class Processes:
     def ask(self, *order: object) -> tuple[float, list[float], int, int]:
         """Return the totals so far of CPU time, misses and downs, and the new waits."""
         self._send(order)
-        cpu_s, waits_s, missed, downs, delays = zip(*self._answers(), strict=True)
-        for kind, delay_s in [x for each in delays for x in each]:
-            self.delays_s[kind].append(delay_s)
+        cpu_s, waits_s, missed, downs = zip(*self._answers(), strict=True)
         return sum(cpu_s), sorted([x for each in waits_s for x in each]), sum(missed), sum(downs)
 
 
 def measure(args: argparse.Namespace, system: str, tree: Path, rate: int) -> dict[str, object]:
-    rival = "redis" if args.django else "nats"
-    broker = rival if system == "rival" else "ours" if args.over == "mesh" else args.over
+    broker = "nats" if system == "rival" else "ours" if args.over == "mesh" else args.over
     with Arena(broker) as arena, ExitStack() as stack:
         directory = stack.enter_context(tempfile.TemporaryDirectory())
         variables = {"CRDTPUBSUB_RUNTIME_DIR": directory, "PYTHONPATH": str(tree)}
         if arena.server:
             variables["CRDTPUBSUB_BROKER"] = f"{broker}://{arena.server}"
             variables["CRDTPUBSUB_CLUSTER"] = "default"
-        names = "nodes", "django", "browsers", "sharded", "limit_s", "watch", "presence"
-        options = {name: getattr(args, name) for name in names}
-        options["no_pipes"] = system == NO_PIPES
+        options = {"nodes": args.nodes, "limit_s": args.limit_s, "no_pipes": system == NO_PIPES}
         processes = Processes(
             stack, {**options, "system": system, "server": arena.server}, variables
         )
@@ -112,7 +101,6 @@ def measure(args: argparse.Namespace, system: str, tree: Path, rate: int) -> dic
         "p50_ms": round(1000 * median(waits_s), 1),
         "p99_ms": round(1000 * waits_s[len(waits_s) * 99 // 100], 1),
         "afterwards_p50_ms": round(1000 * median(later_s), 1),
-        **{f"{kind}_p50_ms": round(1000 * median(x), 1) for kind, x in processes.delays_s.items()},
     }
 
 
@@ -123,15 +111,10 @@ def main() -> int:
     cli.add_argument("--seconds", type=float, default=6.0)
     cli.add_argument("--rooms", type=int, help="for each rate, instead of --seconds")
     cli.add_argument("--over", choices=("mesh", "nats", "redis"), default="mesh")
-    cli.add_argument("--django", action="store_true")
-    cli.add_argument("--browsers", action="store_true", help="rooms are topics of `Channels`")
-    cli.add_argument("--sharded", action="store_true")
     cli.add_argument("--warm", action="store_true", help="open one room in each process first")
-    cli.add_argument("--watch", action="store_true")
-    cli.add_argument("--presence", action="store_true")
     cli.add_argument("--no-pipes-too", action="store_true", help=f"also run {NO_PIPES}")
     cli.add_argument("--only", choices=("ours",))
-    cli.add_argument("--tree", type=source_tree, action="append", default=[], metavar="NAME=PATH")
+    add_tree_option(cli)
     cli.add_argument("--repeat", type=int, default=1)
     cli.add_argument("--limit-s", type=float, default=30.0, help="for each message")
     args = cli.parse_args()

@@ -25,11 +25,11 @@ from statistics import median
 from time import monotonic, sleep
 from typing import Final, NamedTuple
 
-from benchmarks.growth_sim import MET_S, QUIET_AFTER_S, Crowd
 from benchmarks.harness.command import Parser, run_command
 from benchmarks.harness.output import emit
 from benchmarks.harness.processes import RECEIVE_S, Children, Pipe
 from benchmarks.harness.progress import PROGRESS, steps
+from benchmarks.harness.simulated import MET_S, QUIET_AFTER_S, Crowd
 from benchmarks.harness.waits import linked, listed
 from crdtpubsub import Node
 from crdtpubsub.sim.faults import CutMode, Weather

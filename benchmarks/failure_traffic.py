@@ -12,10 +12,10 @@ Prints    A JSON line for each size and failure: mean_frames_per_s, max_frames_p
 
 from collections.abc import Sequence
 
-from benchmarks.growth_sim import MET_S, Crowd
 from benchmarks.harness.command import Parser, run_command
 from benchmarks.harness.output import emit
 from benchmarks.harness.progress import steps
+from benchmarks.harness.simulated import MET_S, Crowd
 
 STEP_S = 0.25
 WATCHED_MIN_S = 5.0

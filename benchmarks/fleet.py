@@ -1,17 +1,15 @@
-"""What does a fleet cost over a broker, and does it hold through churn and a restart of the broker?
+"""What does it cost to form a large cluster, as a mesh and over a broker?
 
 Setup     Processes on loopback with a secret, started at once or in waves. Each node subscribes to
           one channel. By default, the workers run at a lower priority than the broker, which would
           have a machine of its own. A wave has the normal priority until it has joined: a new node
           shakes hands with all others, and an equal share of two cores is too little for that.
 Measures  Forming: until every node lists all members; time, CPU time with the broker's, open files,
-          memory, and connections to the broker that failed. Then the `--steps`, or with `--faults`
-          all of them: idle CPU time; a script that publishes once; ten seconds of joins and leaves
-          on one node, while other nodes are replaced; a restart of the broker under traffic; a
-          SIGKILL until the last `PeerDown`.
+          memory, and connections to the broker that failed. With `--script`, also the idle CPU
+          time, and a script that publishes once.
 Excludes  Imports, and deriving the keys.
 Run       python -m benchmarks.fleet --nodes 40 --over mesh nats redis --repeat 3
-          python -m benchmarks.fleet --nodes 300 --over nats --faults
+          python -m benchmarks.fleet --nodes 300 --over nats --script
           python -m benchmarks.fleet --nodes 300 --nice 0    # a broker that is short of CPU
           python -m benchmarks.fleet --nodes 1000 --per-process 4 --wave 10 --slow-timers
 Prints    A JSON line for each step. `false_downs` must be 0; `listed` is the share of members seen.
@@ -39,7 +37,6 @@ from benchmarks.harness.progress import PROGRESS, steps
 from crdtpubsub import Config, Node, PeerDown, SyncNode
 from tests.support.ports import free_port
 
-CHURN_S: Final = 10.0
 IDLE_S: Final = 10.0
 AFTERMATH_S: Final = 11.0
 """Nodes probe more for ten seconds after a peer has failed or returned."""
@@ -50,7 +47,6 @@ SHARED_MODULES: Final = [
     "crdtpubsub._transport.broker.seal",
 ]
 """Imported once for all workers, which saves 10 MB in each."""
-STEPS: Final = ("script", "churn", "restart", "kill")
 
 
 class Worker:
@@ -94,21 +90,9 @@ class Worker:
     async def counter(self, name: str) -> int:
         return sum(node.stats().counters.get(name, 0) for node in self._nodes)
 
-    async def publish(self, data: str) -> None:
-        await self._nodes[0].publish("room", data)
-
     async def read(self, *expected: str) -> None:
         for reader in self._readers:
             assert [(await reader.get()).data for _ in expected] == [*expected]
-
-    async def churn(self) -> None:
-        until = monotonic() + CHURN_S
-        while monotonic() < until:
-            async with self._nodes[0].subscribe("lobby", wait=False):
-                await asyncio.sleep(0.5)
-
-    async def close(self) -> None:
-        await asyncio.gather(*[node.close() for node in self._nodes])
 
 
 async def work(pipe: Pipe, options: list[dict[str, Any]]) -> None:
@@ -139,7 +123,7 @@ class Fleet:
         new: list[Child] = []
         for _ in range(processes):
             options = [self._options] * self._per_process
-            if not (self.workers or new or self._arena.server):
+            if not (new or self._arena.server):
                 options[0] = {"bind": self._seed}
             options = [each | {"config": self._config} for each in options]
             new.append(self._children.start(work, options))
@@ -216,41 +200,6 @@ class Fleet:
             figures["script_cpu_s"] = cpu_seconds(os.getpid()) - own_s
             self.call("read", "script")
 
-    def churn(self) -> None:
-        first, spare = self.workers[:1], self.prepare(3)
-        with self.step("churn") as figures:
-            first[0].send(("churn",))
-            for new in spare:
-                self.call("close", among=[self.workers.pop(1)])
-                self.call("set_nice", self._nice, among=[new])
-                self.call("start", among=[new])
-                self.call("record_downs", among=[new])
-                self.workers.append(new)
-            first[0].receive(self._limit_s)
-            figures["listed"] = self.listed(monotonic())
-
-    def restart(self) -> None:
-        if not self._arena.server:
-            return
-        first = self.workers[:1]
-        with self.step("a restart of the broker"):
-            self.call("publish", "before", among=first)
-            with self._arena.outage():
-                self.call("publish", "during", among=first)
-            self.call("publish", "after", among=first)
-            self.call("read", "before", "during", "after")
-            sleep(CHURN_S)  # for late suspicions
-
-    def kill(self) -> None:
-        victim = self.workers.pop()
-        with self.step("a kill") as figures:
-            began_at = monotonic()
-            victim.process.kill()
-            figures["listed"] = self.listed(began_at)
-            downs_at = [at for each in self.call("downs") for at in each]
-            figures["gone_s"] = max(downs_at) - began_at
-            figures["false_downs"] = len(downs_at) - len(self.workers) * self._per_process**2
-
 
 def main() -> None:
     cli = Parser(__name__)
@@ -262,8 +211,7 @@ def main() -> None:
     cli.add_argument("--wave", type=int, help="processes that start at a time; all by default")
     cli.add_argument("--nice", type=int, default=15, help="of the workers")
     cli.add_argument("--slow-timers", action="store_true", help="probe every 5 s, gossip every 10")
-    cli.add_argument("--steps", nargs="+", choices=STEPS, default=())
-    cli.add_argument("--faults", dest="steps", action="store_const", const=STEPS)
+    cli.add_argument("--script", action="store_true", help="also idle, and run a script")
     args = cli.parse_args()
     multiprocessing.set_forkserver_preload(SHARED_MODULES)
     for over in steps(args.over * args.repeat):
@@ -271,9 +219,8 @@ def main() -> None:
             fleet = Fleet(arena, children, args)
             fleet.workers = fleet.prepare(args.nodes // args.per_process)
             try:
-                if fleet.form(args.wave or args.nodes):
-                    for step in args.steps:
-                        getattr(fleet, step)()
+                if fleet.form(args.wave or args.nodes) and args.script:
+                    fleet.script()
             finally:
                 for child in fleet.workers:
                     with suppress(OSError):

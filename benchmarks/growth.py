@@ -1,22 +1,16 @@
-"""How does cost grow with nodes, channels, memberships, churn and changes during a partition?
+"""How does cost grow with the nodes, and what does it cost to catch up after a pause?
 
 Setup     Real processes on loopback, in a full mesh. `nodes`: each has one member of one channel.
-          `channels`, `members`: two nodes, one of which holds the given number. `churn`: five
-          nodes, one of which joins and leaves. `heal`: two nodes; 1 % of the memberships change
-          while one is stopped (SIGSTOP, until it is marked down), and then it continues.
-          `simulated` and `cut`: the production engine and codec on simulated time
-          (`growth_sim.py`).
+          `heal`: two nodes; 1 % of the memberships change while one is stopped (SIGSTOP, until it
+          is marked down), and then it continues.
 Measures  Bytes sent, as the transports count them, and CPU time of all processes and threads: per
           idle second and node, per join and per publish (1,000 of each, for all nodes together).
-          `heal`: bytes sent by both nodes and seconds until their views are equal. `cut`:
-          memberships resent to nodes that already had them.
+          `heal`: bytes sent by both nodes and seconds until their views are equal.
 Excludes  Starting and meeting; what an idle cluster would have cost meanwhile (subtracted).
 Compares  `heal` with what the same number of changes cost when they are pushed over a live link,
           and with what the whole set cost when it was first sent.
 Run       python -m benchmarks.growth
-          python -m benchmarks.growth --nodes --channels --members --churn --heal 0 --cut 0 \
-              --simulated 1000                                     # 25 minutes, and 9 GB
-          python -m benchmarks.growth --sharded --simulated 10 100
+          python -m benchmarks.growth --sharded 10 100    # see `growth_sharded.py`
 Prints    A JSON line a case.
 """
 
@@ -29,7 +23,6 @@ from time import monotonic, process_time, sleep
 from typing import Any
 
 from benchmarks.growth_sharded import HELD, held, spread
-from benchmarks.growth_sim import CUTS, against_simulated_nodes, cut
 from benchmarks.harness.command import Parser, run_command
 from benchmarks.harness.output import emit
 from benchmarks.harness.processes import Child, Children, Pipe
@@ -45,7 +38,6 @@ SETTLED_S = 3.0
 """Time for traffic to end after cluster formation or a large change."""
 IDLE_AFTER_S = 12.0
 """Nodes may still gossip about cluster formation for this long."""
-CHURN_S = 3.0
 
 Row = tuple[str, dict[str, Any]]
 """A case, and its numbers."""
@@ -73,7 +65,7 @@ async def grower(pipe: Pipe, seeds: list[str], nodes: int) -> None:
 
 async def _do(node: Node, what: str, number: Any) -> None:
     if what == "hold":  # straight into the set: making them is not the question
-        await asyncio.to_thread(_hold, node, number, CLIENTS)
+        await asyncio.to_thread(_hold, node, number)
     elif what == "join":
         client = node.client(f"writer-{number}")
         for n in range(WRITES):
@@ -87,14 +79,6 @@ async def _do(node: Node, what: str, number: Any) -> None:
         await counted(node, _channel(number // CLIENTS - 1), lambda n: n == CLIENTS, LONG_S)
         while sum(node.count(name) for name in node.channels("held-")) < number:  # noqa: ASYNC110
             await asyncio.sleep(0.2)
-    elif what == "spread":
-        await asyncio.to_thread(_hold, node, number, 1)
-    elif what == "spread there":
-        async with asyncio.timeout(LONG_S):
-            while len(node.channels("held-")) < number:  # noqa: ASYNC110
-                await asyncio.sleep(0.2)
-    elif what == "churn":
-        await _churn(node, *number)
     elif what == "change":
         await _change(node, number)
     elif what == "changed":
@@ -107,27 +91,13 @@ async def _do(node: Node, what: str, number: Any) -> None:
         await node.converged(timeout=LONG_S)
 
 
-def _hold(node: Node, memberships: int, each: int) -> None:
+def _hold(node: Node, memberships: int) -> None:
     core = node._runtime.core  # noqa: SLF001
-    for number in range(memberships // each):
-        if node.count(_channel(number)):
-            continue
+    for number in range(memberships // CLIENTS):
         with core.lock:
             mine = core.engine.member_set(DEFAULT_SCOPE)
-            for n in range(each):
+            for n in range(CLIENTS):
                 mine.join(_channel(number), f"client-{n:06}")
-
-
-async def _churn(node: Node, per_s: int, changes: int) -> None:
-    """Join and leave at a fixed rate; make overdue changes at once."""
-    client = node.client(f"churner-{per_s}")
-    start = monotonic()
-    for n in range(changes):
-        left_s = start + n / per_s - monotonic()
-        if left_s > 0:
-            await asyncio.sleep(left_s)
-        channel = f"churned-{n // 2 % 100:02}"
-        await (client.leave(channel) if n % 2 else client.join(channel, wait=False))
 
 
 async def _change(node: Node, number: int) -> None:
@@ -217,78 +187,6 @@ def against_nodes(sizes: Sequence[int], seconds: float) -> Iterator[Row]:
         yield f"nodes {nodes}", row
 
 
-def against_members(sizes: Sequence[int]) -> Iterator[Row]:
-    """Measure the cost of a join against the number of members."""
-    with Children() as children:
-        cluster = Cluster(children, 2)
-        held = 0
-        for turn, members in enumerate(steps(sizes, "{:,} members")):
-            # Two owners would split the sequence numbers, so one owner grows each time.
-            before = cluster.cost()
-            start = monotonic()
-            cluster.all[0].ask(("hold", members), LONG_S)
-            cluster.all[1].ask(("held", members), LONG_S)
-            took_s = monotonic() - start
-            sent = cluster.cost()["bytes"] - before["bytes"]
-            idle = cluster.idle(SETTLED_S)
-            join = cluster.written("join", turn + 1, idle)
-            row = {
-                "members": members,
-                "arrived_s": round(took_s, 2),
-                "bytes_per_membership": round(sent / max(1, members - held), 1),
-                "idle_bytes_per_s_node": round(idle["bytes"] / 2, 1),
-                "join_bytes": round(join["bytes"], 1),
-                "join_cpu_us": round(join["cpu_s"] * 1e6, 1),
-            }
-            held = members
-            yield f"members {members}", row
-
-
-def against_channels(sizes: Sequence[int]) -> Iterator[Row]:
-    """Measure the cost of a join and a publication against the number of channels."""
-    for channels in steps(sizes, "{:,} channels"):
-        with Children() as children:
-            cluster = Cluster(children, 2)
-            before = cluster.cost()
-            cluster.all[0].ask(("spread", channels), LONG_S)
-            cluster.all[1].ask(("spread there", channels), LONG_S)
-            sent = cluster.cost()["bytes"] - before["bytes"]
-            idle = cluster.idle(SETTLED_S)
-            join = cluster.written("join", 0, idle)
-            publish = cluster.written("publish", 0, idle)
-        row = {
-            "channels": channels,
-            "bytes_per_channel": round(sent / channels, 1),
-            "idle_bytes_per_s_node": round(idle["bytes"] / 2, 1),
-            **_each(join=join, publish=publish),
-        }
-        yield f"channels {channels}", row
-
-
-def against_churn(rates: Sequence[int]) -> Iterator[Row]:
-    """Measure each rate of joins and leaves on one of five nodes."""
-    with Children() as children:
-        cluster = Cluster(children, 5)
-        sleep(SETTLED_S)
-        idle = cluster.idle(SETTLED_S)
-        for rate in steps(rates, "{} changes a second"):
-            before = cluster.cost()
-            changes = max(1, int(rate * CHURN_S))
-            cluster.all[0].ask(("churn", (rate, changes)), LONG_S)
-            after = cluster.cost()
-            took_s = after["at"] - before["at"]
-            cost = {key: (after[key] - before[key]) / took_s - idle[key] for key in idle}
-            row = {
-                "churn_per_s": rate,
-                "took_s": round(took_s, 2),
-                "bytes_per_s_node": round(cost["bytes"] / 5, 1),
-                "cpu_percent_node": round(cost["cpu_s"] / 5 * 100, 3),
-                "change_bytes": round(cost["bytes"] * took_s / changes, 1),
-                "change_cpu_us": round(cost["cpu_s"] * took_s / changes * 1e6, 1),
-            }
-            yield f"churn {rate}/s", row
-
-
 def heal(memberships: int) -> Row:
     """1 % changes on one side of a cut; bytes until both are equal again."""
     changes = memberships // 100
@@ -334,17 +232,11 @@ def heal(memberships: int) -> Row:
 
 def main() -> int:
     cli = Parser(__name__)
-    cli.add_argument("--nodes", type=int, nargs="*", default=[2, 5, 10, 20, 50])
-    cli.add_argument("--simulated", type=int, nargs="*", default=[10, 30, 100])
-    cli.add_argument("--channels", type=int, nargs="*", default=[100, 10_000, 100_000])
-    cli.add_argument("--members", type=int, nargs="*", default=[1000, 10_000, 100_000])
-    cli.add_argument("--churn", type=int, nargs="*", default=[10, 100, 1000], help="a second")
+    cli.add_argument("--nodes", type=int, nargs="*", default=[2, 10, 50])
     cli.add_argument("--heal", type=int, default=1_000_000, help="memberships; 0: not")
-    cli.add_argument("--cut", type=int, default=4000, help="memberships; 0: not")
-    cli.add_argument("--idle-s", type=float, default=8.0)
-    cli.add_argument(
-        "--sharded", action="store_true", help="only: full and sharded scopes side by side"
-    )
+    cli.add_argument("--idle-s", type=float, default=5.0)
+    text = "only compare full and sharded scopes, among that many simulated nodes"
+    cli.add_argument("--sharded", type=int, nargs="+", help=text)
     for case, row in measure(cli.parse_args()):
         emit("growth", case, **row)
     return 0
@@ -353,21 +245,13 @@ def main() -> int:
 def measure(args: Namespace) -> Iterator[Row]:
     """Run the selected cases."""
     if args.sharded:
-        yield from held([size for size in HELD if size[0] in args.simulated])
-        yield from spread(args.simulated)
+        yield from held([size for size in HELD if size[0] in args.sharded])
+        yield from spread(args.sharded)
         return
     yield from against_nodes(args.nodes, args.idle_s)
-    yield from against_simulated_nodes(args.simulated)
-    yield from against_channels(args.channels)
-    if args.members:
-        yield from against_members(args.members)
-    if args.churn:
-        yield from against_churn(args.churn)
     if args.heal:
         with PROGRESS.step("heal"):
             yield heal(args.heal)
-    if args.cut:
-        yield from (cut(name, args.cut) for name in steps(CUTS))
 
 
 if __name__ == "__main__":

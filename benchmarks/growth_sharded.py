@@ -9,9 +9,9 @@ from random import Random
 from time import process_time
 from typing import Any, Final
 
-from benchmarks.growth_sim import Crowd
 from benchmarks.harness.processes import Children, Pipe, rss_bytes
 from benchmarks.harness.progress import steps
+from benchmarks.harness.simulated import Crowd
 from crdtpubsub._crdt.delta import Delta
 from crdtpubsub._crdt.marks import mark_of, pack_marks
 from crdtpubsub._crdt.memberset import MemberSet

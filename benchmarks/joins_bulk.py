@@ -2,12 +2,11 @@
 
 Setup     Two processes. `1 x 100,000`: all clients in one channel. `10,000 x 10`: each client in
           one of 10,000 channels. `same ids`: the same ten clients in each of them. `memberships`
-          joins one by one, `join-many` in one call, and `arrivals` also creates each client.
-          All use `wait=False`.
+          joins one by one, and `join-many` in one call. Both use `wait=False`.
 Measures  From before the first join until every channel is full on the peer. `bytes_each`: growth
           of the peer's resident set, or with --tracemalloc what Python allocated (slower: its times
           mean nothing). `pause_ms`: the longest time that a task beside `join_many` had to wait.
-Excludes  Processes, links; except in `arrivals`, creating the clients (printed as clients_s).
+Excludes  Processes, links, and creating the clients (printed as clients_s).
 Compares  Bare pyzmq into a dict of dicts: one frame a join, and 256 joins a frame.
 Run       python -m benchmarks.joins_bulk --joins 100000
 Prints    seconds, there (how many arrived), bytes_each; joins_s (the calls alone), the CPU time of
@@ -33,7 +32,7 @@ from benchmarks.systems.registry import OURS, SYSTEMS
 
 
 def memberships(system: str, channels: int, members: int, *options: str) -> Numbers:
-    """Time joins until a peer sees all. The options: `arriving`, `batch`, `shared`, `traced`."""
+    """Time joins until a peer sees all. The options: `batch`, `shared`, `traced`."""
     if options and not SYSTEMS[system].driver:
         raise Unsupported("its roles in Erlang have the plain case only")
     if "batch" in options and system not in (OURS, "bare-batched"):
@@ -79,9 +78,8 @@ def shapes(joins: int, *options: str, same_ids: bool = True) -> Cases:
 
 JOINS = 100_000
 MEMBERSHIPS: Final = Question("memberships", memberships, shapes(JOINS, same_ids=False))
-ARRIVALS: Final = Question("arrivals", memberships, one_channel(JOINS, "arriving"))
 JOIN_MANY: Final = Question("join-many", memberships, {}, ["bare-batched"])
-QUESTIONS: Final = (MEMBERSHIPS, ARRIVALS)
+QUESTIONS: Final = (MEMBERSHIPS,)
 
 
 def main() -> int:
@@ -94,7 +92,6 @@ def main() -> int:
         args,
         (MEMBERSHIPS, shapes(args.joins, *options)),
         (JOIN_MANY, shapes(args.joins, "batch", *options)),
-        (ARRIVALS, one_channel(args.joins, "arriving", *options)),
     )
 
 

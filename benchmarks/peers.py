@@ -1,9 +1,9 @@
-"""Run every question on crdtpubsub and on its alternatives.
+"""How does crdtpubsub compare with its alternatives?
 
 Setup     Each node is a process, and servers are child processes on free ports. Everything runs in
           a private network namespace where possible (as root, or with user namespaces). Each system
           is tuned as its manual recommends: pipelines, uvloop, BLOCK, batching.
-Measures  The questions of the benchmarks that `suite.py` marks as compared: see their headers. Each
+Measures  The rows of the comparison in docs/performance.md: see the header of each module. Each
           message is built, numbered, awaited and fully decoded on its own; losses are counted.
 Excludes  Starting; warm-up.
 Compares  All systems in one run: they take turns within each repeat.
@@ -12,10 +12,7 @@ Run       python -m benchmarks.peers --headlines
 Prints    JSON lines; to stderr a table, and what is missing and how to get it. Installs nothing.
 """
 
-import json
-import sys
 from importlib import import_module
-from pathlib import Path
 from typing import Any, Final
 
 from benchmarks.harness.command import run_command
@@ -30,7 +27,7 @@ from benchmarks.harness.question import (
     question_parser,
     run_case,
 )
-from benchmarks.report.table import DETAILS, HEADLINES, markdown, systems_of
+from benchmarks.report.table import DETAILS, HEADLINES, summary, systems_of
 from benchmarks.suite import BENCHMARKS
 from benchmarks.systems.registry import SYSTEMS
 
@@ -41,12 +38,11 @@ QUESTIONS: Final[dict[str, Question]] = {
     for question in import_module(f"benchmarks.{name}").QUESTIONS
 }
 
-CASES: Final = {(name, case): {*SYSTEMS} for name in QUESTIONS for case in QUESTIONS[name].cases}
-"""(question, case) -> the systems that it is asked of."""
 
 HEADLINE_CASES: Final = {
     (row.question, row.case): {*systems_of(row), "bare-asyncio"} for row in HEADLINES
 }
+"""(question, case) -> the systems that it is asked of."""
 DETAIL_CASES: Final = {
     (row.question, row.case): {*systems_of(row)} - {"ours-secret"} for row in DETAILS
 }
@@ -62,22 +58,16 @@ def main() -> int:
         text = f"only the {which} rows of the comparison in docs/performance.md"
         cli.add_argument(flag, dest="cases", action="store_const", const=cases, help=text)
     cli.add_argument("--quick", action="store_true", help="skip the slow cases")
-    cli.add_argument("--out", type=Path, help="also write OUT.jsonl and OUT.md")
-    cli.add_argument("--from-lines", type=Path, help="no run: the table of an older one")
     cli.add_argument("--give-up-s", type=float, default=60.0, help="on 100,000 memberships")
     cli.add_argument("--kill-give-up-s", type=float, default=45.0, help="on the end of a killed")
     args = cli.parse_args()
     LIMITS.joins_s, LIMITS.kill_s = args.give_up_s, args.kill_give_up_s
-    if args.from_lines:
-        text = args.from_lines.read_text(encoding="utf-8")
-        sys.stdout.write(markdown([json.loads(line) for line in text.splitlines()]))
-        return 0
     enter_namespace()
     systems = available(args.only or SYSTEMS)
     lines: list[dict[str, Any]] = []
     chosen = {
         (name, case): [system for system in systems if system in wanted]
-        for (name, case), wanted in (args.cases or CASES).items()
+        for (name, case), wanted in (args.cases or HEADLINE_CASES | DETAIL_CASES).items()
         if name in (args.questions or QUESTIONS)
         and not (args.quick and case in QUESTIONS[name].slow)
     }
@@ -88,10 +78,7 @@ def main() -> int:
             print_line(line)
     if not lines:
         cli.error("these options leave no case to run")
-    print_summary(markdown(lines).rstrip())
-    if args.out:
-        args.out.with_suffix(".jsonl").write_text("\n".join(map(json.dumps, lines)) + "\n", "utf-8")
-        args.out.with_suffix(".md").write_text(markdown(lines), "utf-8")
+    print_summary(summary(lines, (*HEADLINES, *DETAILS)))
     return int(any(line.get("failed") for line in lines))
 
 

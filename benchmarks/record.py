@@ -26,7 +26,6 @@ from benchmarks.harness.output import (
     warn_if_busy,
 )
 from benchmarks.harness.question import names_of
-from benchmarks.regress import VERSION
 from benchmarks.report.drawing import svg
 from benchmarks.report.pages import figures_in, filled, rewritten
 from benchmarks.report.plots import plots
@@ -51,20 +50,20 @@ PARTS: Final = {
     "join_under_load": "join_under_load",
     "confirmed_under_resets": "confirmed_under_resets --messages 50000",
     "slow_reader": "slow_reader",
-    "growth": "growth --nodes 2 10 50 --idle-s 5 --simulated --channels --members --churn --cut 0",
-    "sharded": "growth --sharded --simulated 100",
+    "growth": "growth",
+    "sharded": "growth --sharded 100",
     "integrations": (
         "workloads --cases django-stream django-real django-real-tokens django-group django-paced"
         " django-sync django-first socketio socketio-paced socketio-first"
     ),
-    "browsers": "browsers --repeat 5 --beside",
+    "browsers": "browsers --repeat 5",
     "election": "election --samples 10",
     "free_workers": "free_workers",
     "acked_jobs": "acked_jobs",
-    "streams": "streams --kept",
+    "streams": "streams",
     "keys": "micro --keys",
     "detection": "detection --kills 20 --silences 8",
-    "cluster_size": "cluster_size --nodes --killed-of 40",
+    "cluster_size": "cluster_size",
     "failure_traffic": "failure_traffic --nodes 10 100",
     "connections_4": "connections --nodes 4 --rates 10 100 500 --warm --no-pipes-too",
     "connections_20": "connections --nodes 20 --rates 10 100 500 --warm --no-pipes-too",
@@ -73,7 +72,7 @@ PARTS: Final = {
     "busy_hosts_20": "busy_hosts --nodes 20 --rates 10 500",
     "distant_hosts": "distant_hosts",
     "fleet_40": "fleet --nodes 40 --over mesh nats redis",
-    "fleet_100": "fleet --nodes 100 --over mesh nats redis --steps script",
+    "fleet_100": "fleet --nodes 100 --over mesh nats redis --script",
     "idle": "idle --nodes 40 1000",
     "idle_slow_timers": "idle --nodes 1000 --slow-timers",
     "abusive_browsers": "abusive_browsers --servers uvicorn",
@@ -84,8 +83,7 @@ PARTS: Final = {
 def main() -> int:
     cli = Parser(__name__)
     cli.add_argument("--quick", action="store_true", help="each part at its smallest")
-    names = names_of([*PARTS, "regress"])
-    cli.add_argument("--only", type=names, help=f"of {', '.join(PARTS)}")
+    cli.add_argument("--only", type=names_of(PARTS), help=f"of {', '.join(PARTS)}")
     cli.add_argument("--into", type=Path, default=RECORDED)
     cli.add_argument("--pages", action="store_true", help="no run")
     args = cli.parse_args()
@@ -119,10 +117,6 @@ def main() -> int:
 
 def run_part(part: str, into: Path, *, quick: bool, place: str) -> bool:
     """Run one part, and replace its file; return whether it passed."""
-    if part == "regress":  # no page shows it
-        release = into / "releases" / f"{VERSION}.json"
-        target = [] if into == RECORDED else ["--out", str(release)]
-        return run_module(part, *target, *(["--repeat", "1"] if quick else []), out=2, place=place)
     module, *arguments = PARTS[part].split()
     if quick:
         # Of an option that is given twice, the last counts.

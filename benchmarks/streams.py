@@ -5,13 +5,11 @@ Setup     One process writes `--streams` streams, together `--rate` tokens a sec
 Measures  CPU time of all processes, including the broker, from opening to the end of the streams.
           The median time to replay `--replay` entries in a process that has no copy. Resident
           memory and Python's allocated blocks around `--cycles` cycles of writing and expiry.
-          CPU time for a short stream with a `Streams` block of its own, beside `--kept` others.
 Excludes  Starting the processes.
 Compares  redis-py with hiredis: `XADD`, and a blocking `XREAD` for each stream, without replicas.
           Both use msgpack and the event loop of asyncio.
 Run       python -m benchmarks.streams --streams 100 1000
-Prints    cpu_us and p50_ms of an entry; replay ms; start_mb, peak_mb, first_mb, last_mb, blocks;
-          cpu_ms of a task.
+Prints    cpu_us and p50_ms of an entry; replay ms; start_mb, peak_mb, first_mb, last_mb, blocks.
 """
 
 import asyncio
@@ -38,8 +36,8 @@ Append = Callable[[object], Awaitable[object]]
 
 
 class Ours:
-    def __init__(self, node: Node, streams: Streams) -> None:
-        self.node, self.streams = node, streams
+    def __init__(self, streams: Streams) -> None:
+        self.streams = streams
 
     @asynccontextmanager
     async def writer(self, name: str) -> AsyncIterator[Append]:
@@ -97,14 +95,6 @@ async def read(system: Ours | Redis, names: list[str], entries: int) -> tuple[fl
     return took_s, median(map(median, delays))
 
 
-async def run_tasks(system: Ours, names: list[str], gap_s: float) -> None:
-    began_at = monotonic()
-    for number, name in enumerate(names):
-        await asyncio.sleep(began_at + number * gap_s - monotonic())
-        async with Streams(system.node, keep_copies=False) as streams:
-            await write(Ours(system.node, streams), [name], 1, 0)
-
-
 async def memory(_: object) -> tuple[float, int]:
     return rss_bytes() / 1e6, sys.getallocatedblocks()
 
@@ -117,7 +107,7 @@ async def process(pipe: Pipe, server: str, cluster: str, options: dict[str, Any]
             stack.push_async_callback(system.redis.aclose)
         else:
             node = await stack.enter_async_context(Node(cluster=cluster))
-            system = Ours(node, await stack.enter_async_context(Streams(node, **options)))
+            system = Ours(await stack.enter_async_context(Streams(node, **options)))
         while command := await pipe.receive_async():
             pipe.send(await command[0](system, *command[1:]))
 
@@ -174,20 +164,6 @@ def expire(count: int, cycles: int, keep_s: float) -> None:
         )
 
 
-def beside(kept: int, tasks: int = 200, gap_s: float = 0.025) -> None:
-    with Children() as children:
-        workers = [start(children, "") for _ in range(2)]
-        job = start(children, "", keep_copies=False)
-        for first in range(0, kept, 100):
-            job.ask([write, [f"kept.{n}" for n in range(first, min(first + 100, kept))], 1, 0])
-        sleep(3)
-        pids = [child.pid for child in (job, *workers)]
-        before_s = sum(map(cpu_seconds, pids))
-        job.ask([run_tasks, [f"task.{n}" for n in range(tasks)], gap_s])
-        cpu_ms = (sum(map(cpu_seconds, pids)) - before_s) / tasks * 1e3
-        emit("streams", f"a task beside {kept} streams", cpu_ms=cpu_ms)
-
-
 def main() -> None:
     cli = Parser(__name__)
     cli.add_argument("--only", nargs="*", choices=["ours", "redis"], default=["ours", "redis"])
@@ -196,12 +172,9 @@ def main() -> None:
     cli.add_argument("--entries", type=int, default=30_000, help="of all streams together")
     cli.add_argument("--replay", type=int, default=10_000)
     cli.add_argument("--cycles", type=int, default=3)
-    cli.add_argument("--kept", type=int, nargs="*", default=[600, 6000])
     options = cli.parse_args()
     for system in steps(options.only):
         compare(system, options)
-    for kept in steps(options.kept, "beside {} streams"):
-        beside(kept)
     if options.cycles:
         expire(max(options.streams, default=1000), options.cycles, keep_s=6)
 

@@ -38,7 +38,7 @@ BENCHMARKS: Final = {
         "--repeat 1 --rounds 100 --pace-ms 12", "--pace-ms 12", compared=True
     ),
     "joins_bulk": Benchmark("--joins 200", compared=True),
-    "members": Benchmark("--repeat 1 --seconds 0.01 --members 10 --reads 2", compared=True),
+    "members": Benchmark("--repeat 1 --seconds 0.01", compared=True),
     "fan_out": Benchmark("--repeat 1 --subscribers 3", compared=True),
     "formation": Benchmark("--repeat 1 --nodes 2", "--nodes 2 8", compared=True),
     "detection": Benchmark("--kills 1 --silences 0", "--kills 30 --silences 20", compared=True),
@@ -51,10 +51,10 @@ BENCHMARKS: Final = {
     "slow_reader": Benchmark("--messages 50"),
     "confirmed_under_resets": Benchmark("--messages 300 --receivers 1", "--messages 50000"),
     "workloads": Benchmark(
-        "--repeat 1 --scale 0.002 --cases plain rpc", "--repeat 1", standard=False
+        "--repeat 1 --scale 0.002 --cases queue rpc", "--repeat 1", standard=False
     ),
     "wide": Benchmark("--repeat 1 --scale 0.002 --cases small rpc-small", standard=False),
-    "cluster_size": Benchmark("--nodes 3 --batch 2 --killed-of 4 --repeat 1", standard=False),
+    "cluster_size": Benchmark("--nodes 4 --repeat 1", standard=False),
     "connections": Benchmark("--nodes 2 --rates 20 --seconds 0.5 --only ours", standard=False),
     "busy_hosts": Benchmark("--nodes 4 --rates 100 --seconds 0.5", standard=False),
     "fleet": Benchmark("--nodes 3 --over mesh", standard=False),
@@ -63,26 +63,18 @@ BENCHMARKS: Final = {
     "distant_hosts": Benchmark("--round-trip-ms 20 --repeat 1", standard=False),
     "election": Benchmark("--workers 2 --samples 1", standard=False),
     "streams": Benchmark(
-        "--only ours --streams 2 --entries 20 --replay 10 --cycles 1 --kept 10", standard=False
+        "--only ours --streams 2 --entries 20 --replay 10 --cycles 1", standard=False
     ),
     "free_workers": Benchmark(
         "--repeat 1 --jobs 40 --longest-s 0.05 --empty-s 0.05", standard=False
     ),
     "acked_jobs": Benchmark("--repeat 1 --jobs 250", standard=False),
     "slow_worker": Benchmark("--seconds 1 --repeat 1 --over tcp", standard=False),
-    "paced_channel": Benchmark("--messages 50", standard=False),
     "channel_map": Benchmark("--repeat 1 --memberships 100 1000", standard=False),
     "state_dir": Benchmark("--repeat 1 --channels 100 1000 --adds 10", standard=False),
-    "large_site": Benchmark("--rooms 20 200 --sites watches-sharded", standard=False),
     "failure_traffic": Benchmark("--nodes 8", standard=False),
-    "growth": Benchmark(
-        "--nodes 2 --simulated 4 --channels 50 --members 1000 --churn 100 --heal 0 --cut 0"
-        " --idle-s 0.2",
-        standard=False,
-    ),
-    "browsers": Benchmark(
-        "--repeat 1 --browsers 3 --rounds 2 --connections 3 --beside 3", standard=False
-    ),
+    "growth": Benchmark("--nodes 2 --heal 0 --idle-s 0.2", standard=False),
+    "browsers": Benchmark("--repeat 1 --browsers 3 --rounds 2 --connections 3", standard=False),
     "abusive_browsers": Benchmark("--servers uvicorn --browsers 3 --seconds 0.2", standard=False),
 }
 STANDARD: Final = [name for name, benchmark in BENCHMARKS.items() if benchmark.standard]

@@ -15,22 +15,21 @@ Prints    cpu_us, and its parts rank0_us, others_us and broker_us. cpu_ratio div
 
 from contextlib import ExitStack
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from statistics import geometric_mean
 from tempfile import TemporaryDirectory
 from typing import Any
 
 from benchmarks.harness.arena import Arena
-from benchmarks.harness.command import Parser, run_command
+from benchmarks.harness.cases import parse_options
+from benchmarks.harness.command import run_command
 from benchmarks.harness.output import ROOT, Lines, emit, print_line
 from benchmarks.harness.processes import Children, preload
 from benchmarks.harness.progress import steps
-from benchmarks.harness.question import Numbers, Question, available, names_of, run_case
+from benchmarks.harness.question import Numbers, Question, available, run_case
 from benchmarks.systems.registry import OURS
 from benchmarks.wide_cases.cases import CASES, FLOOR, RIVALS, SYSTEMS
 from benchmarks.wide_cases.worker import Case, Setting, work
-from benchmarks.workloads import matching, source_tree
 
 
 def measure(case: Case, system: str, tree: Path | None, scale: float) -> Numbers:
@@ -71,22 +70,7 @@ def for_table(lines: Lines) -> Lines:
 
 
 def main() -> int:
-    cli = Parser(__name__)
-    cli.add_argument("--cases", nargs="+", type=partial(matching, CASES), help="names or globs")
-    cli.add_argument(
-        "--only", type=names_of(SYSTEMS), help=f"of {','.join(SYSTEMS)}; ours always runs"
-    )
-    cli.add_argument(
-        "--tree",
-        type=source_tree,
-        action="append",
-        default=[],
-        metavar="NAME=PATH",
-        help="another checkout, to run in turn with this one",
-    )
-    cli.add_argument("--repeat", type=int, default=3)
-    cli.add_argument("--scale", type=float, default=1.0, help="multiplies the number of operations")
-    args = cli.parse_args()
+    args = parse_options(__name__, CASES, SYSTEMS)
     preload("benchmarks.wide_cases.cases", "nats", "redis.asyncio")
     trees = {OURS: ROOT, **dict(args.tree)}
     known = SYSTEMS | {name: replace(SYSTEMS[OURS], name=name) for name in trees}
@@ -97,7 +81,7 @@ def main() -> int:
 
     has_failed = False
     ratios = []
-    for name in steps(dict.fromkeys(name for names in args.cases or [CASES] for name in names)):
+    for name in steps(args.cases):
         systems = [*trees, *(rival for rival in CASES[name].rivals if rival in installed)]
         question = Question("wide", run, {}, systems[1:])
         lines = run_case(question, name, [CASES[name]], systems, args.repeat, known)

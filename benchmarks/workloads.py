@@ -8,27 +8,24 @@ Measures  For each operation, not each delivery: `cpu_us` of all threads of all 
           in a paced case, and otherwise that of the call. A run fails if the count or the sum of
           its numbered messages is wrong.
 Excludes  Imports. Except in the cases `*-first`: starting, connecting and subscribing.
-Compares  `nats`, `redis`, `redis-pipe` (pipelines of 100: Redis at its best in a flood), the layers
-          `ours-pubsub`, `redis-pubsub` and `redis-core` of Django, and for an option `ours-plain`:
-          the case `plain`. Where a rival lacks a feature, it does what its users would: see
-          `workload/shapes.py`. The promises differ: the `group_send`, `group_add` and write-only
-          `emit` of `ours` wait for the other processes, and those of Redis for the broker at most.
+Compares  `nats`, `redis`, `redis-pipe` (pipelines of 100: Redis at its best in a flood), and the
+          layers `ours-pubsub`, `redis-pubsub` and `redis-core` of Django. Where a rival lacks a
+          feature, it does what its users would: see `workload/buses.py`. The promises differ: the
+          `group_send`, `group_add` and write-only `emit` of `ours` wait for the other processes,
+          and those of Redis for the broker at most.
 Run       python -m benchmarks.workloads --cases 'rpc*' queue --only nats
           python -m benchmarks.workloads --cases rooms --only ours --tree old=../clone
-          python -m benchmarks.workloads --cases plain rpc --only nats-ours,redis-ours
+          python -m benchmarks.workloads --cases rooms rpc --only nats-ours,redis-ours
 Prints    A line of medians for each case and system, and a table to stderr.
 """
 
-from argparse import ArgumentTypeError
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
-from fnmatch import fnmatchcase
-from functools import partial
 from itertools import product
-from pathlib import Path
 from typing import Final
 
-from benchmarks.harness.command import Parser, run_command
+from benchmarks.harness.cases import parse_options
+from benchmarks.harness.command import run_command
 from benchmarks.harness.output import (
     ROOT,
     Lines,
@@ -36,26 +33,13 @@ from benchmarks.harness.output import (
     print_summary,
 )
 from benchmarks.harness.progress import steps
-from benchmarks.harness.question import Numbers, Question, available, names_of, run_case
+from benchmarks.harness.question import Numbers, Question, available, run_case
 from benchmarks.systems.registry import OURS
-from benchmarks.workload.cases import CARRIERS, CASES, OUR_PUBSUB, PLAIN, SYSTEMS
+from benchmarks.workload.cases import CARRIERS, CASES, OUR_PUBSUB, SYSTEMS
 from benchmarks.workload.run import measure
 
-COLUMNS: Final = "per_s p50_us p99_us cpu_us rank0_us broker_us frames sleeps calls"
+COLUMNS: Final = "per_s p50_us p99_us cpu_us rank0_us broker_us frames sleeps"
 RATIO: Final = "our_cpu_to_this_ratio"
-
-
-def matching(cases: Iterable[str], pattern: str) -> list[str]:
-    if not (names := [name for name in cases if fnmatchcase(name, pattern)]):
-        raise ArgumentTypeError(f"no such case: {pattern}")
-    return names
-
-
-def source_tree(text: str) -> tuple[str, Path]:
-    name, _, path = text.partition("=")
-    if name in SYSTEMS or not path or not Path(path, "crdtpubsub", "__init__.py").is_file():
-        raise ArgumentTypeError(f"must be a new name, '=' and the root of a checkout, got {text!r}")
-    return name, Path(path).resolve()
 
 
 def for_table(lines: Lines) -> Lines:
@@ -84,27 +68,9 @@ def table(lines: Lines) -> str:
 
 
 def main() -> int:
-    cli = Parser(__name__)
-    cli.add_argument(
-        "--cases", nargs="+", type=partial(matching, CASES), help=f"globs of {', '.join(CASES)}"
-    )
-    cli.add_argument(
-        "--only", type=names_of(SYSTEMS), help=f"of {','.join(SYSTEMS)}; ours always runs"
-    )
-    cli.add_argument(
-        "--tree",
-        type=source_tree,
-        action="append",
-        default=[],
-        metavar="NAME=PATH",
-        help="another checkout, to run in turn with this one",
-    )
-    cli.add_argument("--repeat", type=int, default=3)
-    cli.add_argument("--scale", type=float, default=1.0, help="multiplies the number of operations")
-    cli.add_argument("--calls", action="store_true", help="count Python calls; distorts all times")
-    args = cli.parse_args()
+    args = parse_options(__name__, CASES, SYSTEMS)
     others = dict(args.tree)
-    trees = dict.fromkeys((OURS, OUR_PUBSUB, PLAIN, *CARRIERS), ROOT) | others
+    trees = dict.fromkeys((OURS, OUR_PUBSUB, *CARRIERS), ROOT) | others
     known = SYSTEMS | {name: replace(SYSTEMS[OURS], name=name) for name in others}
     installed = available(args.only or SYSTEMS, SYSTEMS)
     carriers = [carrier for carrier in CARRIERS if args.only and carrier in installed]
@@ -113,11 +79,10 @@ def main() -> int:
         trees[name], known[name] = tree, replace(SYSTEMS[carrier], name=name)
 
     def run(system: str, name: str) -> Numbers:
-        case = CASES["plain" if system == PLAIN else name]
-        return measure(case, system, trees.get(system), args.scale, count_calls=args.calls)
+        return measure(CASES[name], system, trees.get(system), args.scale)
 
     lines = []
-    for name in steps(dict.fromkeys(name for names in args.cases or [CASES] for name in names)):
+    for name in steps(args.cases):
         rivals = [*others, *(rival for rival in CASES[name].rivals if rival in installed)]
         rivals += carriers
         question = Question("workloads", run, {}, rivals)

@@ -3,8 +3,7 @@
 import socket
 import subprocess
 import tempfile
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from pathlib import Path
 from time import monotonic, sleep
 from typing import Any, Protocol, Self
@@ -67,16 +66,6 @@ class Arena:
             self._start([*SERVERS[server](port, scratch), *self._server_options], port)
             self._server = f"127.0.0.1:{port}"
 
-    @contextmanager
-    def outage(self) -> Iterator[None]:
-        """Kill the server, and start it again after the block."""
-        server, command, port = self._running
-        server.kill()
-        server.wait()
-        self.servers.remove(server.pid)
-        yield
-        self._start(command, port)
-
     def _start(self, command: list[str], port: int) -> None:
         found = program(command[0])
         assert found is not None
@@ -84,7 +73,6 @@ class Arena:
             [found, *command[1:]], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
         )
         self._stack.callback(_end, server)
-        self._running: tuple[subprocess.Popen[bytes], list[str], int] = server, command, port
         self.servers.append(server.pid)
         end = monotonic() + 20.0
         while True:

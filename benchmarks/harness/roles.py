@@ -241,13 +241,11 @@ def channels_of(shape: Sequence[int]) -> list[str]:
 
 
 async def joiner(pipe: Pipe, driver: Driver, shape: list[int], *options: str) -> None:
-    """Join all clients on command. The options are `arriving`, `batch` and `shared`."""
+    """Join all clients on command. The options are `batch` and `shared`."""
     rows = rows_of(shape, shared="shared" in options)
-    report = {}
-    if "arriving" not in options:
-        at = monotonic()
-        await driver.prepare(dict.fromkeys(name for _, name in rows))
-        report["clients_s"] = monotonic() - at
+    at = monotonic()
+    await driver.prepare(dict.fromkeys(name for _, name in rows))
+    report = {"clients_s": monotonic() - at}
     batch = driver.prepare_batch(rows) if "batch" in options else None
     gc.collect()
     await driver.met(1)
@@ -258,7 +256,7 @@ async def joiner(pipe: Pipe, driver: Driver, shape: list[int], *options: str) ->
     if batch is not None:
         report["pause_ms"] = await _longest_pause_s(batch()) * 1e3
     else:
-        await (driver.arrive_all if "arriving" in options else driver.join_all)(rows)
+        await driver.join_all(rows)
     pipe.send({"at": at, "took_s": monotonic() - at, **report})
     await pipe.receive_async()
 
@@ -324,42 +322,6 @@ async def reader(pipe: Pipe, driver: Driver, sizes: dict[str, int], seconds: flo
     await pipe.receive_async()
 
 
-async def trickler(pipe: Pipe, driver: Driver, rows: list[list[str]], per_s: float) -> None:
-    """Join `rows`, then on command add single members at a fixed rate."""
-    channel = rows[0][0]
-    await driver.prepare(name for _, name in rows)
-    await driver.met(1)
-    await driver.join_all([(channel, name) for channel, name in rows])
-    pipe.send("joined")
-    await pipe.receive_async()
-    enough = asyncio.ensure_future(pipe.receive_async())
-    start, more = monotonic(), 0
-    while not enough.done():
-        await driver.prepare([f"late-{more}"])
-        await driver.join(channel, f"late-{more}")
-        more += 1
-        await asyncio.sleep(max(0.0, start + more / per_s - monotonic()))
-
-
-async def lister(pipe: Pipe, driver: Driver, channel: str, members: int, reads: int) -> None:
-    """List a large channel repeatedly; report each duration, and the channel's growth."""
-    await driver.watch([channel])
-    await driver.met(1)
-    await _wait_for_count(driver, channel, members)
-    pipe.send("there")
-    await pipe.receive_async()
-    took_s: list[float] = []
-    listed = 0
-    end = monotonic() + STALLED_S
-    while len(took_s) < reads or (listed == members and monotonic() < end):
-        await asyncio.sleep(0.02)
-        start = monotonic()
-        listed = await driver.members(channel)
-        took_s.append(monotonic() - start)
-    pipe.send((took_s, listed - members))
-    await pipe.receive_async()
-
-
 async def survivor(pipe: Pipe, driver: Driver, channel: str, members: int, peers: int) -> None:
     """Wait for a peer's members to appear, and to disappear after the peer is killed."""
     await driver.watch([channel])
@@ -399,6 +361,6 @@ ROLES: dict[str, Any] = {
     role.__name__: role
     for role in (
         *(subscriber, publisher, clock, fan, turns, joiner, watcher, holder),
-        *(reader, trickler, lister, survivor),
+        *(reader, survivor),
     )
 }

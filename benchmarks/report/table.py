@@ -1,4 +1,4 @@
-"""Turn the JSON lines of `benchmarks.peers` into Markdown tables."""
+"""Turn the JSON lines of `benchmarks.peers` into the comparison of docs/performance.md."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -87,47 +87,6 @@ DETAILS: Final = (
 )
 """The last rows of the comparison in docs/performance.md."""
 
-LINES: Final = (
-    *HEADLINES,
-    *DETAILS,
-    *(
-        Line("join", "seen elsewhere", f"{verb}_{p}_us", f"{verb} until seen, quiet cluster, {p}")
-        for verb in ("join", "leave")
-        for p in ("p50", "p99")
-    ),
-    Line("join", "seen elsewhere, each ms", "join_p50_us", "join until seen, one each ms, p50"),
-    Line("join", "seen elsewhere", "wire_bytes", "bytes of one join, TCP included"),
-    Line("memberships", _MANY, "seconds", f"{_MANY} joins until seen"),
-    *(
-        Line("memberships", case, key, f"{case} joins: {label}")
-        for case in (_ONE, _MANY)
-        for key, label in (
-            ("bytes_each", "memory of each on the watching node, bytes"),
-            ("wire_bytes", "bytes of each on the wire, 26 of them names"),
-        )
-    ),
-    Line("arrivals", _ONE, "seconds", "100,000 people arrive: a client and a join each"),
-    Line("members", "read", "ten_per_s", "`members()` of 10, calls/s"),
-    Line(
-        "members-while-joined",
-        _WHILE,
-        "read_p99_ms",
-        "`members()` of 100,000 while 100/s join, p99",
-    ),
-    *(Line("formation", f"{n} nodes", "ms", f"{n} nodes connect") for n in (2, 8, 16)),
-)
-
-
-def ratio(cells: Mapping[str, Mapping[str, Any]], key: str, floor: str) -> str:
-    """Format the ratio of crdtpubsub to the baseline in one run."""
-    ours, beside = _value(cells, OURS, key), _value(cells, floor, key)
-    return f"{ours / beside:.2f}" if ours and beside else ""
-
-
-def _value(cells: Mapping[str, Mapping[str, Any]], name: str, key: str) -> float | None:
-    value: float | None = cells.get(name, {}).get("numbers", {}).get(key)
-    return value
-
 
 def by_case(lines: Lines) -> ByCase:
     """Group the lines by question and case."""
@@ -173,40 +132,6 @@ def versions(lines: Lines) -> str:
     """List the versions of the libraries and servers that ran."""
     each = ({"libzmq": x["facts"]["libzmq"], **x["facts"].get("versions", {})} for x in lines)
     return ", ".join(dict.fromkeys(" ".join(pair) for found in each for pair in found.items()))
-
-
-def markdown(lines: Lines) -> str:
-    """Return a page with the facts, every system, and why cells are empty."""
-    cases, facts = by_case(lines), [line["facts"] for line in lines]
-    names = [name for name in SYSTEMS if any(name in of for of in cases.values())]
-    body = [
-        [
-            row.label,
-            *_cells([of.get(name, {}) for name in names], row.key),
-            ratio(of, row.key, row.floor),
-        ]
-        for row in LINES
-        for of in [cases.get((row.question, row.case), {})]
-        if any(row.key in line.get("numbers", {}) for line in of.values())
-    ]
-    commits = dict.fromkeys(f"{fact['commit']} on {fact['date']}" for fact in facts)
-    loads = [fact["load"][0] for fact in facts]
-    reasons = dict.fromkeys(
-        f"- {line['benchmark']}, {line['system']}: {reason}"
-        for of in cases.values()
-        for line in of.values()
-        if (reason := line.get("reason") or line.get("unfinished"))
-    )
-    paragraphs = [
-        "# Comparison with other systems",
-        f"Commit {', '.join(commits)}; {machine(lines)}.",
-        f"Load average {min(loads)} to {max(loads)}, including the benchmark.",
-        f"Versions: {versions(lines)}.",
-        _table(["same work", *names, "ours : floor"], body),
-        "The floor is bare-batched for throughput, and otherwise bare.",
-        *(["Why a cell has no figure:", "\n".join(reasons)] if reasons else []),
-    ]
-    return "\n\n".join(paragraphs) + "\n"
 
 
 def _table(heads: Sequence[str], body: Iterable[Sequence[str]]) -> str:

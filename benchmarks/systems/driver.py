@@ -127,11 +127,6 @@ class Driver:
         for channel, name in rows:
             await self.join(channel, name)
 
-    async def arrive_all(self, rows: Sequence[tuple[str, str]]) -> None:
-        """Make a client for each and let it join, one after the other."""
-        await self.prepare(name for _, name in rows)
-        await self.join_all(rows)
-
     def prepare_batch(self, rows: Sequence[tuple[str, str]]) -> Callable[[], Awaitable[object]]:
         """Return a function that joins all `rows` in one call."""
         return partial(self.join_all, rows)

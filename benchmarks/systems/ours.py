@@ -96,12 +96,6 @@ class Ours(Driver):
         for channel, name in rows:
             await join(channel, clients[name], wait=False)
 
-    async def arrive_all(self, rows: Sequence[tuple[str, str]]) -> None:
-        node, clients = self._node, self._clients
-        for channel, name in rows:
-            client = clients[name] = node.client(name)
-            await client.join(channel, wait=False)
-
     def prepare_batch(self, rows: Sequence[tuple[str, str]]) -> Callable[[], Awaitable[object]]:
         pairs = [(channel, self._clients[name]) for channel, name in rows]
         return partial(self._node.join_many, pairs, wait=False)

@@ -20,9 +20,7 @@ NO_DETECTION = "a dict on a socket: nothing that forms or finds anybody"
 SAME_MESSAGES = "its messages are those of redis"
 ONE_BATCH = "one message does not make a batch; see bare"
 ONE_READER = "its reader is a callback, or the same loop; see throughput"
-NO_CLIENTS = "it has nothing to make before a join; see memberships"
 
-TOO_MANY = "100,000 memberships take it minutes; see there"
 A_SET_STAYS = "nobody removes what a process left in the set, killed or silent; see kill"
 NO_PROBES = "a dict on a socket: it finds who is gone by the reset of the connection alone"
 
@@ -33,16 +31,7 @@ _ASK_VERSION = {
     "erl": ("Erlang/OTP", "-noinput", "-eval", _RELEASE),
 }
 
-_MEMBERSHIP_QUESTIONS = {
-    "join",
-    "memberships",
-    "arrivals",
-    "members",
-    "members-while-joined",
-    "formation",
-    "kill",
-    "stop",
-}
+_MEMBERSHIP_QUESTIONS = {"join", "memberships", "members", "formation", "kill", "stop"}
 
 
 @dataclass(frozen=True)
@@ -132,7 +121,6 @@ SYSTEMS: Final = {
                 "latency": ONE_BATCH,
                 "join": ONE_BATCH,
                 "members": "the same dict; see bare",
-                "members-while-joined": "the same dict; see bare",
                 "kill": "the same socket; see bare",
                 "stop": NO_PROBES,
             },
@@ -142,11 +130,7 @@ SYSTEMS: Final = {
             "",
             programs=["erl", "erlc", "epmd"],
             get="apt-get install erlang-base",
-            cannot={
-                "plain-loop": ONE_READER,
-                "arrivals": NO_CLIENTS,
-                "members-while-joined": TOO_MANY,
-            },
+            cannot={"plain-loop": ONE_READER},
         ),
         System(
             "redis",
@@ -155,11 +139,9 @@ SYSTEMS: Final = {
             imports="from redis.asyncio import Redis",
             cannot={
                 "plain-loop": ONE_READER,
-                "arrivals": COUNTS_ONLY,
                 "join": COUNTS_ONLY,
                 "memberships": COUNTS_ONLY,
                 "members": COUNTS_ONLY,
-                "members-while-joined": COUNTS_ONLY,
                 "kill": COUNTS_ONLY,
                 "stop": COUNTS_ONLY,
                 "formation": NO_NODES,
@@ -171,7 +153,6 @@ SYSTEMS: Final = {
             **_REDIS,
             cannot={
                 "plain-loop": ONE_READER,
-                "arrivals": NO_CLIENTS,
                 "throughput": SAME_MESSAGES,
                 "latency": SAME_MESSAGES,
                 "fan-out": SAME_MESSAGES,
@@ -201,11 +182,7 @@ SYSTEMS: Final = {
             distributions=["eclipse-zenoh"],
             imports="from zenoh import open",
             get="pip install eclipse-zenoh",
-            cannot={
-                "plain-loop": ONE_READER,
-                "arrivals": NO_CLIENTS,
-                "members-while-joined": TOO_MANY,
-            },
+            cannot={"plain-loop": ONE_READER},
         ),
     )
 }

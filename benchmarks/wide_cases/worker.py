@@ -10,8 +10,8 @@ from pathlib import Path
 from time import monotonic
 from typing import Any, Final
 
+from benchmarks.harness.board import Board
 from benchmarks.harness.processes import Pipe, cpu_seconds
-from benchmarks.workload.board import Board
 from benchmarks.workload.buses import WAIT_S
 from benchmarks.workload.worker import isolate
 

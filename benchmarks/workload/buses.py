@@ -41,7 +41,7 @@ class Bus(ABC):
         """Start a task that replies to each request with the result of `handle`."""
 
     @abstractmethod
-    async def request(self, channel: str, data: object, headers: Any = None) -> Any: ...
+    async def request(self, channel: str, data: object) -> Any: ...
 
     @abstractmethod
     async def receive_once(self, channel: str, trigger: Trigger) -> Any:
@@ -75,8 +75,8 @@ class Ours(Bus):
 
         spawn(read(await self.scope.subscribe(channel).__aenter__()))
 
-    async def request(self, channel: str, data: object, headers: Any = None) -> Any:
-        return (await self.scope.request(channel, data, timeout=WAIT_S, headers=headers)).data
+    async def request(self, channel: str, data: object) -> Any:
+        return (await self.scope.request(channel, data, timeout=WAIT_S)).data
 
     async def receive_once(self, channel: str, trigger: Trigger) -> Any:
         async with self.scope.subscribe(channel) as subscription:
@@ -89,8 +89,8 @@ class Nats(Bus):
         self._client = client
         self.publish = self._publish
 
-    def _publish(self, channel: str, data: object, headers: object = None) -> Any:
-        return self._client.publish(channel, pack(data), headers=headers)
+    def _publish(self, channel: str, data: object) -> Any:
+        return self._client.publish(channel, pack(data))
 
     async def listen(self, channel: str, handle: Handler, **options: Any) -> None:
         async def read(message: Any) -> None:  # nats-py runs a task for each subscription
@@ -105,8 +105,8 @@ class Nats(Bus):
 
         await self._client.subscribe(channel, cb=read)
 
-    async def request(self, channel: str, data: object, headers: Any = None) -> Any:
-        reply = await self._client.request(channel, pack(data), WAIT_S, headers=headers)
+    async def request(self, channel: str, data: object) -> Any:
+        reply = await self._client.request(channel, pack(data), WAIT_S)
         return unpack(reply.data)
 
     async def receive_once(self, channel: str, trigger: Trigger) -> Any:
@@ -189,11 +189,11 @@ class Redis(Bus):
 
         spawn(read(await self._subscribe(channel)))
 
-    async def request(self, channel: str, data: object, headers: Any = None) -> Any:
+    async def request(self, channel: str, data: object) -> Any:
         request_id = next(self._request_ids)
         self._waiting[request_id] = reply = asyncio.get_running_loop().create_future()
         async with asyncio.timeout(WAIT_S):
-            await self._publish(channel, data, (self._inbox, request_id, headers))
+            await self._publish(channel, data, (self._inbox, request_id, None))
             return await reply
 
     async def receive_once(self, channel: str, trigger: Trigger) -> Any:

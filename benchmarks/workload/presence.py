@@ -1,8 +1,7 @@
 """Presence: users enter and leave 1,000 rooms, and another process watches each room.
 
 Redis has a hash for each room, and publishes each change. NATS has a JetStream key-value bucket in
-memory. Neither removes the users of a crashed process. Our users join without waiting:
-`wait=None` is the spelling of `wait=False` that release 0.9.0 accepts too, for `--tree`.
+memory. Neither removes the users of a crashed process. Our users join without waiting.
 """
 
 from collections import deque
@@ -50,7 +49,7 @@ async def _ours(worker: Worker, prefix: str) -> Enter:
 
     async def enter(room: str, user: str, meta: object) -> Any:
         client = node.client(user)
-        await client.join(room, meta=meta, wait=None)
+        await client.join(room, meta=meta, wait=False)
         return client.close
 
     spawn(watch())

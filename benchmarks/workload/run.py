@@ -8,11 +8,11 @@ from time import monotonic, sleep
 from typing import Any, Final
 
 from benchmarks.harness.arena import Arena
+from benchmarks.harness.board import Board
 from benchmarks.harness.processes import Child, Children, cpu_seconds
 from benchmarks.harness.question import Numbers
 from benchmarks.harness.stats import spread_us
 from benchmarks.systems.registry import OURS
-from benchmarks.workload.board import Board
 from benchmarks.workload.worker import Case, Setting, Worker, work
 
 QUIET_S: Final = 10.0
@@ -21,9 +21,7 @@ TAIL_S: Final = 0.02
 """Measured after the last delivery, to include duplicates and deferred work."""
 
 
-def measure(
-    case: Case, system: str, tree: Path | None, scale: float, *, count_calls: bool
-) -> Numbers:
+def measure(case: Case, system: str, tree: Path | None, scale: float) -> Numbers:
     """Return the figures of a run. `tree` is a checkout of this library, or None for a rival."""
     warm_up, numbers = _message_numbers(case, system, scale)
     with ExitStack() as stack:
@@ -32,7 +30,7 @@ def measure(
         options = ["--jetstream"] if system == "nats" and case.needs_jetstream else []
         arena = stack.enter_context(Arena(OURS if is_mesh else system.partition("-")[0], *options))
         children, board = stack.enter_context(Children()), Board(directory, case.workers)
-        setting = Setting(case, system, arena.server, tree, directory, count_calls)
+        setting = Setting(case, system, arena.server, tree, directory)
         workers = [children.start(work, rank, setting) for rank in range(case.workers)]
         for worker in workers:
             stack.callback(worker.process.kill)  # closing thousands of subscriptions takes long
@@ -60,7 +58,6 @@ def measure(
         **{
             key: (sum(x[key] for x in after) - sum(x[key] for x in before)) / len(numbers)
             for key in before[0]
-            if count_calls or key != "calls"
         },
         **(spread_us(latencies_s) if latencies_s else {}),
     }
@@ -87,7 +84,7 @@ def _deliver(case: Case, workers: Sequence[Child], board: Board, numbers: range)
     """Run and check these operations; return the seconds until the last delivery."""
     board.clear()
     began_at = monotonic()
-    _call(workers[: case.senders], Worker.run, numbers, began_at)
+    _call(workers[:1], Worker.run, numbers, began_at)
     sent_at, expected = monotonic(), len(numbers) * case.copies
     while board.deliveries() < expected and monotonic() < max(sent_at, board.last_at()) + QUIET_S:
         sleep(0.005)

@@ -26,35 +26,13 @@ Publish = Callable[[str], Awaitable[object]]
 async def with_node(options: dict[str, Any]) -> tuple[Room, Publish]:
     node = await import_module("crdtpubsub").Node.shared()
     await node.met(options["nodes"] - 1, timeout=300)
-    scope = node.scope("site", sharded=True) if options["sharded"] else node
 
     @asynccontextmanager
     async def room(name: str) -> AsyncIterator[Receive]:
-        async with scope.subscribe(name) as messages:
+        async with node.subscribe(name) as messages:
             yield messages.get
 
-    return room, lambda name: scope.publish(name, 1)
-
-
-async def with_browsers(options: dict[str, Any]) -> tuple[Room, Publish]:
-    asgi = import_module("crdtpubsub.asgi")
-    node = await import_module("crdtpubsub").Node.shared()
-    await node.met(options["nodes"] - 1, timeout=300)
-
-    async def authorize(_join: object) -> object:
-        return asgi.Presence(f"user{options['index']}")
-
-    sockets = asgi.Channels(authorize, node=node, events_per_s=1e6, idle_s=300)
-    browser = await asgi.TestClient(sockets, timeout=300).__aenter__()
-    await browser.join("warm")
-
-    @asynccontextmanager
-    async def room(name: str) -> AsyncIterator[Receive]:
-        await browser.join(name)
-        yield lambda: browser.receive(name)
-        await browser.leave(name)
-
-    return room, lambda name: sockets.publish(name, {})
+    return room, lambda name: node.publish(name, 1)
 
 
 async def with_nats(options: dict[str, Any]) -> tuple[Room, Publish]:
@@ -69,27 +47,6 @@ async def with_nats(options: dict[str, Any]) -> tuple[Room, Publish]:
         await messages.unsubscribe()
 
     return room, lambda name: client.publish(name, b"1")
-
-
-async def with_layer(options: dict[str, Any]) -> tuple[Room, Publish]:
-    import_module("django.conf").settings.configure(SECRET_KEY="a benchmark")
-    if options["system"] == "rival":
-        hosts = [f"redis://{options['server']}"]
-        layer = import_module("channels_redis.pubsub").RedisPubSubChannelLayer(hosts=hosts)
-    else:
-        layer = import_module("crdtpubsub.django").ChannelLayer()
-
-    @asynccontextmanager
-    async def room(name: str) -> AsyncIterator[Receive]:
-        channel = await layer.new_channel()
-        await layer.group_add(name, channel)
-        yield lambda: layer.receive(channel)
-        await layer.group_discard(name, channel)
-        with suppress(TimeoutError):  # a consumer ends with a cancelled read
-            await asyncio.wait_for(layer.receive(channel), 0.001)
-
-    await layer.group_add("warm", await layer.new_channel())
-    return room, lambda name: layer.group_send(name, {"type": "x"})
 
 
 class Site(logging.Handler):
@@ -142,67 +99,23 @@ class Site(logging.Handler):
         await asyncio.gather(*visits)
 
 
-class Presence:
-    """Watches this process's lobby, and visits that of the next process."""
-
-    def __init__(self, node: Any, options: dict[str, Any]) -> None:
-        self.delays_s: list[tuple[str, float]] = []
-        self._node = node
-        self._rng = random.Random(options["index"])
-        self._next_lobby = f"lobby.{(options['index'] + 1) % options['nodes']}"
-        self._watching = asyncio.create_task(self._watch(f"lobby.{options['index']}"))
-
-    async def _watch(self, lobby: str) -> None:
-        changes = self._node.watch(lobby)
-        await anext(changes)  # the snapshot
-        async for change in changes:
-            for member in (*change.joined, *change.updated):
-                kind, sent_at = member.meta
-                self.delays_s.append((kind, monotonic() - sent_at))
-
-    async def visit_for(self, seconds: float) -> None:
-        until = monotonic() + seconds
-        while monotonic() + 2 * STAY_S < until:
-            await asyncio.sleep(self._rng.uniform(0, 2 * STAY_S))
-            user = self._node.client()
-            await user.join(self._next_lobby, meta=("join", monotonic()), wait=None)
-            await asyncio.sleep(STAY_S)
-            await user.update(self._next_lobby, meta=("update", monotonic()))
-
-
 async def main(options: dict[str, Any]) -> None:
     if options["no_pipes"]:
         library = import_module("crdtpubsub")
         library.Node.set_shared_config(library.Config(pipe_peers_max=0))
-    is_rival = options["system"] == "rival"
-    if options["django"]:
-        connect = with_layer
-    elif is_rival:
-        connect = with_nats
-    else:
-        connect = with_browsers if options["browsers"] else with_node
+    connect = with_nats if options["system"] == "rival" else with_node
     site = Site(options, *await connect(options))
     log = logging.getLogger("crdtpubsub")
     log.setLevel(logging.INFO)
     log.addHandler(site)
-    presence = None
-    if not is_rival and (options["watch"] or options["presence"]):
-        presence = Presence(await import_module("crdtpubsub").Node.shared(), options)
     print(site.side.getsockname()[1], flush=True)
     site.ports = json.loads(await asyncio.to_thread(input))
     del site.ports[options["index"]]
     while line := await asyncio.to_thread(sys.stdin.readline):
         if order := json.loads(line):
-            phase, rooms, seconds = order
-            work = [site.offer(phase, rooms, seconds)]
-            if presence is not None and options["presence"] and phase == "rush":
-                work.append(presence.visit_for(seconds))
-            await asyncio.gather(*work)
-        delays_s = []
-        if presence is not None:
-            delays_s, presence.delays_s = presence.delays_s, []
+            await site.offer(*order)
         waits_s, site.waits_s = site.waits_s, []
-        print(json.dumps([process_time(), waits_s, site.missed, site.downs, delays_s]), flush=True)
+        print(json.dumps([process_time(), waits_s, site.missed, site.downs]), flush=True)
 
 
 if __name__ == "__main__":

@@ -5,18 +5,16 @@ import gc
 import os
 import resource
 import sys
-import threading
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import KW_ONLY, dataclass
 from functools import partial
 from importlib import import_module
-from itertools import count
 from pathlib import Path
 from time import monotonic, sleep
 from typing import Any
 
+from benchmarks.harness.board import Board
 from benchmarks.harness.processes import Pipe
-from benchmarks.workload.board import Board
 from benchmarks.workload.buses import WAIT_S, Bus, Nats, Ours, Redis
 
 Operation = Callable[[int], Any]
@@ -32,12 +30,10 @@ class Case:
     operations: int
     rivals: Sequence[str]
     _: KW_ONLY
-    senders: int = 1
-    """The workers with a rank below this run the operations."""
     tasks: int = 0
     """Concurrent calls, each of which is timed; 0: one task, and no timing of calls."""
     per_s: int = 0
-    """The pace of each sender; 0: a flood."""
+    """The pace of rank 0, which runs the operations; 0: a flood."""
     needs_jetstream: bool = False
     copies: int = 1
     """Deliveries of each operation."""
@@ -55,7 +51,6 @@ class Worker:
         self.url = f"{system.partition('-')[0]}://{server}"
         self.scope: Any = None
         """Our node or scope; by default the shared node."""
-        self.calls = count()
         self._bus: Bus | None = None
         self._latencies_s: list[float] = []
 
@@ -99,7 +94,7 @@ class Worker:
 
     async def run(self, numbers: range, began_at: float) -> None:
         case = self.case
-        drive = partial(self._drive, iter(numbers[self.rank :: case.senders]), numbers[0], began_at)
+        drive = partial(self._drive, iter(numbers), numbers[0], began_at)
         if case.blocking:  # it never suspends, and runs in a thread without an event loop
             await asyncio.to_thread(lambda: list(drive().__await__()))
         else:
@@ -112,7 +107,7 @@ class Worker:
         pause: Callable[[float], Awaitable[None]] = _block if case.blocking else asyncio.sleep
         for n in numbers:
             if case.per_s:
-                due_at = began_at + (n - first) / case.per_s / case.senders
+                due_at = began_at + (n - first) / case.per_s
                 await pause(max(0.0, due_at - monotonic()))
             while case.window and n - first - self.board.deliveries() / case.copies >= case.window:
                 await pause(0.002)
@@ -126,7 +121,7 @@ class Worker:
 
     async def counters(self) -> dict[str, int]:
         sleeps = resource.getrusage(resource.RUSAGE_SELF).ru_nvcsw
-        counters = {"sleeps": sleeps, "calls": next(self.calls)}
+        counters = {"sleeps": sleeps}
         if self.scope is not None:
             counters["frames"] = self.scope.node.stats().counters["transport_frames_out"]
         return counters
@@ -168,7 +163,6 @@ class Setting:
     server: str
     tree: Path | None
     directory: Path
-    count_calls: bool
 
 
 async def work(pipe: Pipe, rank: int, setting: Setting) -> None:
@@ -179,9 +173,6 @@ async def work(pipe: Pipe, rank: int, setting: Setting) -> None:
     if worker.is_ours and setting.server:
         os.environ["CRDTPUBSUB_BROKER"] = worker.url
         os.environ["CRDTPUBSUB_CLUSTER"] = "default"
-    if setting.count_calls:
-        for module in (sys, threading):
-            module.setprofile(lambda _, event, __: event == "call" and next(worker.calls))
     while (order := await pipe.receive_async()) is not None:
         method, arguments = order
         pipe.send(await method(worker, *arguments))

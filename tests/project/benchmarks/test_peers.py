@@ -8,33 +8,14 @@ from benchmarks.harness.question import combined, run_case
 from benchmarks.harness.roles import channels_of, rows_of
 from benchmarks.harness.stats import percentile
 from benchmarks.peers import QUESTIONS
-from benchmarks.report.table import LINES, markdown, ratio
+from benchmarks.report.table import DETAILS, HEADLINES, summary
 from benchmarks.report.wording import number
 from benchmarks.systems.pg import term
 from benchmarks.systems.registry import FLOORS, OURS, SYSTEMS
 
-FACTS = {
-    "commit": "abc",
-    "python": "3.11",
-    "build": "built with PGO",
-    "date": "2026-01-02",
-    "pyzmq": "27",
-    "libzmq": "4.3",
-    "cpu": "a cpu",
-    "cores": 2,
-    "load": [0.1, 0.1, 0.1],
-    "versions": {"msgpack": "1.2"},
-}
-
 
 def line(system: str, **more: Any) -> dict[str, Any]:
-    return {
-        "benchmark": "throughput",
-        "case": "1->1 100 B",
-        "system": system,
-        "facts": FACTS,
-        **more,
-    }
+    return {"benchmark": "throughput", "case": "1->1 100 B", "system": system, **more}
 
 
 def test_percentiles_are_nearest_ranks() -> None:
@@ -58,29 +39,15 @@ def test_number_formatting() -> None:
     assert shown == ["0.12", "12", "100", "1,000", "9,949", "987 k"]
 
 
-def test_table_shows_losses_ratios_and_reasons() -> None:
-    text = markdown(
-        [
-            line(OURS, numbers={"per_s": 500_000.0, "lost": 0.0}),
-            line("bare-batched", numbers={"per_s": 1_000_000.0, "lost": 0.0}),
-            line("zenoh", numbers={"per_s": 400_000.0, "lost": 7.0}),
-            line("redis-set", reason="its messages are those of redis"),
-            line("pg", numbers={"per_s": None}, unfinished="45000 after 60 s"),
-        ]
-    )
-    row = next(x for x in text.splitlines() if "100 B, to one process |" in x)
-    cells = [cell.strip() for cell in row.strip("|").split("|")]
-    assert cells[1:] == [
-        "500 k",
-        "1.0 M",
-        "**not done**",
-        "-",
-        "400 k (**7 lost**)",
-        "0.50",
+def test_table_shows_losses_disorder_and_unfinished_runs() -> None:
+    lines = [
+        line(OURS, numbers={"per_s": 500_000.0, "lost": 0.0, "disordered": 2.0}),
+        line("bare-batched", numbers={"per_s": 1_000_000.0, "lost": 0.0}),
+        line("zenoh", numbers={"per_s": 400_000.0, "lost": 7.0}),
+        line("pg", numbers={"per_s": None}, unfinished="45000 after 60 s"),
     ]
-    assert "- throughput, redis-set: its messages are those of redis" in text
-    assert "45000 after 60 s" in text
-    assert "Commit abc" in text
+    cells = "| 500 k (**2 disordered**) | 400 k (**7 lost**) | **not done** | 1.0 M |"
+    assert f"100 B, to one process {cells}" in summary(lines, HEADLINES)
 
 
 def test_async_for_is_compared_with_the_throughput_of_the_others() -> None:
@@ -90,23 +57,12 @@ def test_async_for_is_compared_with_the_throughput_of_the_others() -> None:
         line(OURS, benchmark="plain-loop", numbers={"per_s": 400.0}),
         line("zenoh", benchmark="plain-loop", reason="see throughput"),
     ]
-    row = "| messages/s of 100 B, to one process that reads with `async for` | 400 | 500 |  |"
-    assert row in markdown(lines)
-    assert "Why a cell has no figure" not in markdown(lines)
-
-
-def test_table_shows_messages_out_of_order() -> None:
-    text = markdown([line(OURS, numbers={"per_s": 400.0, "lost": 0.0, "disordered": 2.0})])
-    assert "| 400 (**2 disordered**) |" in text
-
-
-def test_ratio_is_empty_without_a_baseline() -> None:
-    assert ratio({OURS: {"numbers": {"ms": 4.0}}}, "ms", "bare") == ""
-    assert ratio({}, "ms", "") == ""
+    row = "| messages/s of 100 B, to one process that reads with `async for` | 400 | 500 |"
+    assert row in summary(lines, HEADLINES)
 
 
 def test_table_rows_refer_to_known_cases() -> None:
-    for row in LINES:
+    for row in (*HEADLINES, *DETAILS):
         assert row.case in QUESTIONS[row.question].cases
         assert row.floor in FLOORS
     for question in QUESTIONS.values():

@@ -151,7 +151,7 @@ def test_quick_run_does_not_overwrite_the_recorded_one(
     ("arguments", "parts"),
     [
         ("--pages", []),
-        ("--only headlines,details,regress", ["headlines", "details", "regress"]),
+        ("--only headlines,details", ["headlines", "details"]),
     ],
 )
 def test_options_select_their_parts(arguments, parts, tmp_path, monkeypatch):

@@ -14,13 +14,12 @@ import pytest
 import benchmarks
 from benchmarks import detection, growth, growth_sharded, micro, publish_throughput
 from benchmarks.harness import namespace
+from benchmarks.harness.board import Board
 from benchmarks.harness.output import ROOT
 from benchmarks.suite import BENCHMARKS
 from benchmarks.systems.registry import SYSTEMS
-from benchmarks.workload.board import Board
 from benchmarks.workload.cases import CASES
 from tests.conftest import NIGHTLY
-from tests.support.releases import unpack_release
 
 wide = pytest.importorskip("benchmarks.wide_cases.cases", reason="pydantic is not installed")
 
@@ -34,10 +33,7 @@ LONGER = {
     "joins_bulk": "--joins 200 --tracemalloc",
     "detection": "--kills 1 --silences 1",
     "confirmed_under_resets": "--messages 20000 --reset-every-s 0.5",
-    "growth": (
-        "--nodes 5 --simulated 4 10 --channels 10 1000 --idle-s 1"
-        " --members 1000 3000 --churn 10 1000 --heal 20000 --cut 400"
-    ),
+    "growth": "--nodes 5 --idle-s 1 --heal 20000",
 }
 
 
@@ -47,7 +43,6 @@ def _small() -> Iterator[None]:
         patch.setenv(namespace.VARIABLE, "0")  # entering one would replace this process
         patch.setattr(detection, "MEMBERS", 10)
         patch.setattr(growth, "SETTLED_S", 0.1)
-        patch.setattr(growth, "CHURN_S", 0.1)
         patch.setattr(micro, "SMALLER", 100)
         patch.setattr(publish_throughput, "WARM", 50)
         patch.setattr(publish_throughput, "RUN_S", 0.05)
@@ -83,7 +78,7 @@ def test_benchmark_runs_at_its_smallest(name: str, run: Run) -> None:
 
 @pytest.mark.nightly
 def test_full_and_sharded_scopes_are_compared(run: Run) -> None:
-    held, spread = run("growth", "--sharded --simulated 10")
+    held, spread = run("growth", "--sharded 10")
     assert held["sharded_mb"] < held["full_mb"]
     assert spread["sharded_first_bytes_join"] < spread["full_first_bytes_join"]
     assert spread["sharded_second_frames_join"] <= 0.01
@@ -116,7 +111,7 @@ def test_installed_system_runs_the_latency_question(system: str, run: Run) -> No
     assert line["numbers"]["samples"] == 50
 
 
-@pytest.mark.parametrize("case", CASES if NIGHTLY else ["rpc", "option-max-age"])
+@pytest.mark.parametrize("case", CASES if NIGHTLY else ["rpc"])
 def test_workload_runs_on_the_installed_systems(case, run):
     ours, *rivals = run("workloads", f"--cases {case} --repeat 1 --scale 0.002")
     assert ours["numbers"]["cpu_us"] > ours["numbers"]["rank0_us"] > 0
@@ -140,22 +135,13 @@ def test_wide_case_is_compared_with_its_better_rival(case, run):
 def test_workload_fails_on_another_tree_that_alters_messages(tmp_path, monkeypatch, capsys):
     package = shutil.copytree(ROOT / "crdtpubsub", tmp_path / "crdtpubsub")
     with (package / "_api" / "node.py").open("a") as file:
-        file.write("Node.publish = lambda self, to, _: ScopeBase.publish(self, to, bytes(4))\n")
-    argv = f"workloads --cases plain --only ours --repeat 1 --scale 0 --tree broken={tmp_path}"
+        file.write("Node.publish = lambda self, to, _: ScopeBase.publish(self, to, {'n': 0})\n")
+    argv = f"workloads --cases rooms --only ours --repeat 1 --scale 0 --tree broken={tmp_path}"
     monkeypatch.setattr("sys.argv", argv.split())
     assert import_module("benchmarks.workloads").main() == 1
     ours, broken = map(json.loads, capsys.readouterr().out.splitlines())
     assert ours["numbers"]["operations"] == 8
     assert broken["reason"].endswith("must be (2, 1), got (2, 0)")
-
-
-def test_workload_runs_on_the_last_release(tmp_path_factory, monkeypatch, capsys):
-    release = unpack_release(tmp_path_factory)
-    argv = f"workloads --cases plain --only ours --repeat 1 --scale 0 --tree old={release}"
-    monkeypatch.setattr("sys.argv", argv.split())
-    assert import_module("benchmarks.workloads").main() == 0
-    lines = map(json.loads, capsys.readouterr().out.splitlines())
-    assert [line["numbers"]["operations"] for line in lines] == [8, 8]
 
 
 @pytest.mark.parametrize("delivered", [[1, 2], [0, 0, 1, 2], [0, 1, 1]])
@@ -170,7 +156,7 @@ def test_board_detects_lost_and_repeated_messages(delivered, tmp_path):
 def test_every_runnable_module_is_listed() -> None:
     modules = Path(benchmarks.__file__).parent.glob("*.py")
     runnable = {path.stem for path in modules if "\ndef main(" in path.read_text("utf-8")}
-    assert runnable == {*BENCHMARKS, "__main__", "peers", "record", "regress"}
+    assert runnable == {*BENCHMARKS, "__main__", "peers", "record"}
     for name in runnable - {"__main__", "record"}:  # those two start the others
         assert (
             (ROOT / "benchmarks" / f"{name}.py").read_text("utf-8").endswith("run_command(main)\n")

@@ -9,7 +9,7 @@ from contextlib import suppress
 
 import pytest
 
-from benchmarks import channel_map, large_site
+from benchmarks import channel_map
 from benchmarks.harness.command import Parser
 from benchmarks.harness.output import ROOT
 from benchmarks.harness.text_table import heading, render
@@ -98,15 +98,6 @@ def test_recorded_lines_fit_100_columns():
     for path in RECORDED.glob("*.jsonl"):
         lines = [json.loads(line) for line in path.read_text("utf-8").splitlines()]
         assert max(map(len, render("", lines, 100).splitlines())) <= 100, path.name
-
-
-def test_large_site_marks_the_steps_above_their_limits():
-    def line(rooms, cpu_ms):
-        figures = {"cpu_ms": cpu_ms, "suspected": 0}
-        return {"case": f"site, {rooms} rooms", "steps": {"call: join": figures, "scrape": figures}}
-
-    rows = large_site.for_table([line(20, 1.0), line(200, 3.0)])
-    assert [row["numbers"]["over_limit"] for row in rows] == ["!", ""]
 
 
 @pytest.mark.nightly
