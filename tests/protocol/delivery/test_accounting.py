@@ -179,7 +179,9 @@ def test_send_counters_evict_least_recently_used_nodes() -> None:
         outbound.stream(OTHER).next_number += 1
     assert outbound.stream(OTHER).next_number == 3 * Outbound.NODE_IDS_MAX
     assert outbound.stream(PEER) is bound
-    assert len(outbound._streams) == Outbound.NODE_IDS_MAX
+    oldest_kept = 2 * Outbound.NODE_IDS_MAX + 2
+    assert outbound.stream(NodeId(f"{oldest_kept + 16:032x}")).next_number == 1
+    assert outbound.stream(NodeId(f"{oldest_kept + 15:032x}")).next_number == 0
 
 
 def test_publications_are_acknowledged_when_a_probe_follows() -> None:

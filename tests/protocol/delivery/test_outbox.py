@@ -259,7 +259,10 @@ def test_urgent_records_are_bounded_and_counted() -> None:
     assert sum(map(len, drawn[1])) < 1010  # the rest is for the next frame
     for _ in range(20):
         box.put_urgent(bytes(URGENT_BYTES_MAX // 10))
-    assert sum(map(len, box._urgent)) <= URGENT_BYTES_MAX
+    kept = []
+    while drawn := box.next_frame(URGENT_BYTES_MAX, 0.0):
+        kept += drawn[1]
+    assert 0 < sum(map(len, kept)) <= URGENT_BYTES_MAX
 
 
 def test_drain_does_not_count_confirmed_messages_as_publications() -> None:

@@ -5,6 +5,7 @@ from dataclasses import fields
 from inspect import getdoc
 from math import log10
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -12,10 +13,11 @@ from crdtpubsub import Config, ConfigError
 from crdtpubsub._protocol.engine import effects as ef
 from crdtpubsub._protocol.engine import events as ev
 from crdtpubsub._protocol.wire import messages as msg
+from crdtpubsub._protocol.wire.decode import Decoder
 from crdtpubsub.sim import World
+from crdtpubsub.sim.process import CLUSTER
 from tests.protocol.engine.crowd import at, engine, frame_from, meet, node_id
 from tests.protocol.engine.helpers import run
-from tests.support.internals import replication_of
 
 
 @pytest.mark.parametrize("name", [x.name for x in fields(Config) if type(x.default) is int])
@@ -39,12 +41,12 @@ def test_hello_is_repeated_each_interval_until_answered(interval_s: float) -> No
 @pytest.mark.parametrize("interval_s", [1.0, 5.0])
 def test_gossip_cycle_is_sent_each_interval(interval_s: float) -> None:
     world = World(1, nodes=2, settle=True, config=Config(gossip_interval_s=interval_s))
-    gossip, rounds = replication_of(world.slots[0].engine), 0
-    before, until = gossip._next_cycle_at, world.now + 60.0
-    while world.now < until:
-        world.run_for(0.1)
-        rounds += gossip._next_cycle_at != before
-        before = gossip._next_cycle_at
+    world.run_for(15.0)
+    with patch.object(world, "send", wraps=world.send) as send:
+        world.run_for(60.0)
+    frames = [Decoder(CLUSTER).decode(call.args[1]) for call in send.call_args_list]
+    own = [frame for frame in frames if frame.header.sender == frames[0].header.sender]
+    rounds = sum(isinstance(record, msg.Digest) for frame in own for record in frame.records)
     assert 0.8 * 60 / interval_s <= rounds <= 60 / 0.8 / interval_s + 1
 
 

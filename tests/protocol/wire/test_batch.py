@@ -6,7 +6,16 @@ from crdtpubsub._protocol.wire import batch
 from crdtpubsub._protocol.wire import messages as msg
 from crdtpubsub._protocol.wire.encode import encode_record, frame
 from crdtpubsub._protocol.wire.envelope import REPLY_ENVELOPE, envelope_of
-from tests.protocol.wire.samples import HEADER, INVITATION, PRICES, raw, refused, tag
+from tests.protocol.wire.samples import (
+    HEADER,
+    INVITATION,
+    PRICES,
+    encode,
+    outcome,
+    raw,
+    refused,
+    tag,
+)
 from tests.support.frames import header_bytes
 
 BAD_ENVELOPES = [
@@ -56,12 +65,15 @@ def test_densest_batches_are_accepted(to, count, headers):
 
 
 def test_cache_of_envelopes_is_bounded(monkeypatch):
+    def decoded(channel):
+        record = msg.Batch((envelope_of(msg.MESSAGE, "s", channel),), (b"",))
+        return outcome(encode(msg.Frame(HEADER, (record,)))).records[0].envelopes[0]
+
     monkeypatch.setattr(batch, "CACHE_BYTES_MAX", 40_000)
-    cache = batch._Envelopes()
-    for number in range(1000):
-        to = envelope_of(msg.MESSAGE, "s", str(number))
-        assert cache[to.packed] == to
-        assert len(cache) <= 100
+    first = decoded("first")
+    assert decoded("first") is first
+    assert [decoded(str(number)).channel for number in range(200)] == [*map(str, range(200))]
+    assert decoded("first") is not first
 
 
 @pytest.mark.parametrize("value", [0, 1, msg.REVOKE, msg.RENEW, msg.REVOKE_DEPARTED])

@@ -122,7 +122,7 @@ def test_field_that_would_change_is_refused(kind: Any, value: object) -> None:
 
 def test_private_state_and_invalid_models_are_refused() -> None:
     noted = Item(unitPrice=1)
-    noted._note = "x"
+    noted._note = "x"  # noqa: SLF001 (of the test's own model)
     for value in (noted, Item.model_construct(unit_price="x")):
         with pytest.raises(PayloadError):
             sent(value)

@@ -33,6 +33,7 @@ from pydantic import (
 
 from crdtpubsub import Codec, PayloadError, PayloadTooLargeError
 from crdtpubsub._protocol.wire.payload import pack, unpack
+from tests.support.costs import count_calls
 from tests.support.samples import AT, ID, ORDER, Color, Order, Right
 from tests.support.strategies import plain_data
 
@@ -244,7 +245,8 @@ def outcome(value: object, codec: Codec) -> bytes | None:
 
 
 def takes_one_pass(value: object) -> bool:
-    return CODEC._standard.to_plain(value, 2**20) is not None
+    """The general path unpacks its result, as a trial."""
+    return not count_calls(lambda: pack(value, codec=CODEC))[unpack.__qualname__]
 
 
 @given(values)

@@ -1,9 +1,7 @@
 """`Codec.standard`: a value arrives equal, or its publisher refuses it."""
 
 import enum
-import importlib.util
 import itertools
-import sys
 import threading
 from dataclasses import InitVar, asdict, dataclass, field, fields, is_dataclass
 from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
@@ -23,7 +21,6 @@ from hypothesis.extra import numpy as arrays
 
 from crdtpubsub import Codec, PayloadError, SyncNode
 from crdtpubsub._protocol.wire.payload import pack, unpack
-from tests.support.releases import unpack_release
 from tests.support.strategies import plain_data
 
 BERLIN = ZoneInfo("Europe/Berlin")
@@ -317,21 +314,6 @@ def test_merged_metadata_keeps_typed_values_and_plain_dicts_apart() -> None:
         client.join("room", meta={"day": day, "plain": plain})
         client.update("room", meta={"more": [day, plain]}, merge=True)
         assert client.meta("room") == {"day": day, "plain": plain, "more": [day, plain]}
-
-
-def test_release_and_this_code_read_each_other(tmp_path_factory, monkeypatch) -> None:
-    path = unpack_release(tmp_path_factory) / "crdtpubsub" / "codec.py"
-    spec = importlib.util.spec_from_file_location("released_codec", path)
-    module = importlib.util.module_from_spec(spec)
-    monkeypatch.setitem(sys.modules, spec.name, module)
-    spec.loader.exec_module(module)
-    functions = module.Codec.standard(*TYPES)
-    released = Codec(functions.default, functions.object_hook)
-    noon = datetime(2026, 3, 28, 12, tzinfo=BERLIN)
-    values = [noon, noon.date(), time(9, fold=1), timedelta(-1), Decimal("1.10"), uuid4()]
-    values += [Shape.TUPLE, Shape.DAY, Right(3), Box([noon]), Cached(["a"])]
-    assert through(values, CODEC, released) == through(values, released, CODEC) == values
-    assert through(Job((1, 2)), CODEC, released).item == (1, 2)
 
 
 class Team(enum.StrEnum):

@@ -31,7 +31,8 @@ def test_client_ids_are_shared_between_channels_and_bounded() -> None:
     assert first is again
     for at in range(0, 3 * module.CLIENTS_MAX, 100):
         read(*[f"client-{n}" for n in range(at, at + 100)])
-        assert len(module._clients) <= module.CLIENTS_MAX + 100
+    (later,) = read("ann")["room"]
+    assert later is not first, "the table has forgotten it"
 
 
 def with_extras(*extras: Extra) -> Frame | None:

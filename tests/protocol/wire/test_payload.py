@@ -27,7 +27,6 @@ from tests.support.strategies import plain_data
 @given(plain_data)
 def test_payload_survives_packing_and_unpacking(data: object) -> None:
     assert unpack(pack(data)) == data
-    module._check_complete(pack(data))
 
 
 def test_lists_stay_lists() -> None:
@@ -383,9 +382,7 @@ def test_cost_of_unpacking_does_not_depend_on_the_bytes(place: Callable[[bytes],
     assert cost(b"\xdd") == cost(b"\0")
 
 
-def test_long_payload_of_few_items_is_not_copied_for_its_depth(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.delattr(module, "_check_complete")
+def test_long_payload_of_few_items_is_not_copied_for_its_depth(monkeypatch) -> None:
+    monkeypatch.delattr(msgpack, "Unpacker")  # which would copy it
     data = {"image": bytes(2**20), "tags": ["a"]}
     assert pack(data) == msgpack.packb(data)

@@ -19,9 +19,9 @@ from hypothesis import strategies as st
 from crdtpubsub import Codec, ConfigError, Node, PayloadError
 from crdtpubsub import codec as module
 from crdtpubsub._codec import dataclass_fields
-from crdtpubsub._protocol.wire import sizes
 from crdtpubsub._protocol.wire.payload import pack, unpack
 from crdtpubsub._util.type_tags import has_no_effect
+from tests.support.costs import count_calls
 from tests.support.samples import AT, ID, ORDER, STANDARD, Color, Order
 from tests.support.strategies import plain_data
 
@@ -230,10 +230,14 @@ def test_class_is_inspected_only_once(monkeypatch: pytest.MonkeyPatch) -> None:
     assert through([point] * 3, codec) == [point] * 3
 
 
-def test_small_object_is_measured_without_pickle(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delattr(sizes, "_idle_meters")
-    monkeypatch.setattr(module._Standard, "to_plain", lambda *_: None)  # the general path
-    assert through(ORDER) == ORDER
+def test_small_object_is_measured_without_pickle() -> None:
+    def is_pickled(data):
+        calls = count_calls(lambda: pack(data, codec=STANDARD))
+        return any(name.endswith(".dump") for name in calls)
+
+    unusual = OrderedDict(a=1)  # takes the general path
+    assert not is_pickled(Settings(unusual))
+    assert is_pickled([Settings(unusual)] * 1000)
 
 
 def test_codec_can_be_pickled_after_use() -> None:

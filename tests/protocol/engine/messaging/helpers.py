@@ -15,10 +15,10 @@ def turns(seed: int = 1, **grades: Grade) -> RoundRobin:
     return RoundRobin(Random(seed), lambda owner: grades.get(owner[0], Grade.GOOD))
 
 
-def routed() -> tuple[MemberSet, Router]:
+def routed(is_visible=lambda _: True) -> tuple[MemberSet, Router]:
     members = MemberSet(A)
     all_linked = SimpleNamespace(
-        is_visible=lambda _: True,
+        is_visible=is_visible,
         link_of=lambda owner: f"tcp://{owner[0]}:1",
         is_held=lambda _: False,
         doubts=SimpleNamespace(keeps_log=False),

@@ -15,6 +15,7 @@ from crdtpubsub._protocol.engine.messaging.queue_groups import (
 from crdtpubsub._protocol.wire.envelope import envelope_of
 from crdtpubsub._protocol.wire.messages import MESSAGE
 from tests.protocol.engine.messaging.helpers import A, B, C, routed, turns
+from tests.support.costs import count_reachable
 
 
 def take(
@@ -84,10 +85,12 @@ def test_first_messages_of_many_publishers_spread_over_a_group() -> None:
 
 
 def test_turns_are_bounded() -> None:
-    at = turns()
-    for n in range(at.TURNS_MAX + 10):
+    at, kept = turns(), []
+    for n in range(3 * at.TURNS_MAX):
         at.advance_past(f"jobs-{n}", "workers", ("u", A))
-    assert len(at._last) <= at.TURNS_MAX
+        if (n + 1) % at.TURNS_MAX == 0:
+            kept.append(count_reachable(at))
+    assert max(kept) == kept[0]
 
 
 def test_turn_passes_to_the_member_after_a_missing_one() -> None:
@@ -119,9 +122,8 @@ def test_route_separates_queue_groups_from_plain_members() -> None:
 
 
 def test_requests_can_go_to_members_of_every_group() -> None:
-    members, router = routed()
     visible = {A, B}
-    router._is_visible = visible.__contains__
+    members, router = routed(visible.__contains__)
     other = MemberSet(B)
     members.add_owner(B)
     members.join("work", "plain")

@@ -8,6 +8,7 @@ from crdtpubsub._protocol.delivery.buffers.batch import full_count
 from crdtpubsub._protocol.delivery.receiver import Receiver
 from crdtpubsub._protocol.engine import effects as ef
 from crdtpubsub._protocol.engine.engine import NoClients
+from crdtpubsub._protocol.engine.membership.allowance import BURST, Allowance
 from crdtpubsub._protocol.engine.messaging.invitations import INVITE_COST
 from crdtpubsub._protocol.wire import messages as msg
 from crdtpubsub._protocol.wire.envelope import REPLY_ENVELOPE, envelope_of
@@ -102,8 +103,9 @@ def test_messages_of_an_unknown_node_are_ignored(here: Receiving) -> None:
 
 def test_invitations_of_a_peer_are_limited(here: Receiving) -> None:
     (peer,) = here.node.peers()
-    assert peer.allowance.refill(0.2)
-    peer.allowance.spend(int(peer.allowance._left) - 10 * INVITE_COST)
+    peer.allowance = Allowance()
+    peer.allowance.refill(0.2)
+    peer.allowance.spend(BURST - 10 * INVITE_COST)
     answers = here.receive(*map(invite, range(1, 101)))
     assert [counts for _, counts in answers] == [ACCEPTED] * 10 + [FULL] * 90
     assert len(here.node.names(DEFAULT_SCOPE)) == 10

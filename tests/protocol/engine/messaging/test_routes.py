@@ -12,6 +12,7 @@ from crdtpubsub._protocol.engine.messaging.routes import Router
 from crdtpubsub._protocol.wire.envelope import envelope_of
 from crdtpubsub._protocol.wire.messages import CONFIRMED, MESSAGE
 from tests.protocol.engine.messaging.helpers import A, routed
+from tests.support.costs import count_reachable
 
 NO_QUEUE = Traits(has_queue=False)
 
@@ -39,10 +40,8 @@ def test_new_names_share_one_route(pattern):
     members, router = routed()
     if pattern:
         members.add(pattern, "ann", traits=PATTERN)
-    with patch.object(router, "_of_members", wraps=router._of_members) as build:
-        for user in range(100):
-            router.broadcast_route(f"user.{user}")
-    assert build.call_count == 1
+    routes = [router.broadcast_route(f"user.{user}") for user in range(100)]
+    assert len({id(route) for route in routes}) == 1
     assert not router.routes
 
 
@@ -63,13 +62,14 @@ def test_remembered_group_stays_in_its_channel():
 
 def test_shared_routes_are_bounded():
     members, router = routed()
+    kept = []
     with patch.object(Router, "ROUTES_MAX", 8):
-        for user in range(50):
+        for user in range(200):
             members.add(f"{user}.*", "ann", traits=PATTERN)
-        for user in range(50):
+        for user in range(200):
             router.broadcast_route(f"{user}.mail")
-    assert len(router._shared) <= 8
-    assert len(router._shared_uses) <= 8
+            kept.append(count_reachable(router) - count_reachable(members))
+    assert max(kept[100:]) <= max(kept[:100])
 
 
 kinds = st.sampled_from(["reader", "tab", "tab", "worker"])

@@ -51,7 +51,10 @@ def batch(scope, channel, payloads):
 def delivery(*payloads, first_number):
     sent = batch(DEFAULT_SCOPE, "room", payloads)
     return ef.Deliver(
-        PEER, sent, [(sent.envelopes[0], 0, len(payloads), ("alice",))], first_number=first_number
+        PEER,
+        sent,
+        [(sent.envelopes[0], 0, len(payloads), ("alice",))],
+        first_number=first_number,
     )
 
 
@@ -171,11 +174,9 @@ def receive_in_order(node, frame, size_bytes, now):
     if isinstance(arrival := Decoder(header.cluster).read(data), Frame):
         return None
     receiver = Receiver(node, Mock(), Mock(), driver)
-    receiver._deliver = Mock(wraps=receiver._deliver)
     if not receiver.receive(arrival, size_bytes, now):
         return None
-    first_number = receiver._deliver.call_args.args[-1]
-    return ef.Deliver(header.sender, frame.records[0], segments, first_number=first_number)
+    return ef.Deliver(header.sender, frame.records[0], segments, first_number=header.published)
 
 
 steps = st.tuples(
