@@ -5,7 +5,7 @@ from zlib import crc32
 
 import pytest
 
-from tests.contract.setups import BROKERS, SETUPS, Setup
+from tests.contract.setups import BROKERS, ON_REQUEST, SETUPS, Setup
 from tests.support.brokers import Broker
 
 
@@ -29,12 +29,12 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
         daily.add(others[crc32(test.name.encode()) % len(others)])
     cases = [
         pytest.param(name, marks=[] if name in daily else [pytest.mark.nightly])
-        for name in (first, *others)
+        for name in (first, *others, *sorted(daily.intersection(ON_REQUEST)))
     ]
     metafunc.parametrize("setup", cases, indirect=True)
 
 
 def _named_by(test: pytest.Item, mark: str) -> set[str]:
     names = {name for found in test.iter_markers(mark) for name in found.args}
-    assert names <= set(SETUPS), f"{test.name}: {mark} takes names from {SETUPS}, got {names}"
+    assert names <= {*SETUPS, *ON_REQUEST}, f"{test.name}: {mark} has an unknown setup in {names}"
     return names

@@ -2,7 +2,7 @@
 
     @async_test
     async def test_message_reaches_another_node(setup):
-        async with setup.scopes(2) as [here, there], there.subscribe("room") as messages:
+        async with setup.scopes(2) as [here, there], await there.subscribe("room") as messages:
             await here.publish("room", "hello")
             assert (await messages.get(timeout=WAIT_S)).data == "hello"
 
@@ -25,6 +25,8 @@ from tests.support.nodes import WAIT_S, until, until_piped
 
 SETUPS: Final = ("mesh", "local", "redis", "nats", "sharded", "blocking")
 """TCP with seeds, local discovery, two brokers, and on a mesh a sharded scope and `SyncNode`."""
+ON_REQUEST: Final = ("named scope", "blocking sharded")
+"""These differ only in the class that forwards a call. A test gets them from `also_on` alone."""
 BROKERS: Final = ("redis", "nats")
 
 
@@ -62,7 +64,9 @@ class Setup:
 
     def scope(self, node: Any) -> Any:
         """Return the scope in which a test works. A node is its own default scope."""
-        return node.scope("games", sharded=True) if self.name == "sharded" else node
+        if "sharded" in self.name or self.name == "named scope":
+            return node.scope("games", sharded="sharded" in self.name)
+        return node
 
     @asynccontextmanager
     async def scopes(self, count: int, **options: Any) -> AsyncIterator[list[Any]]:

@@ -6,7 +6,9 @@ from pathlib import Path
 
 import pytest
 
-PUBLIC = re.compile(r"crdtpubsub(\.(codec|config|coordination|errors|names|testing))?(\.[A-Z]\w*)?")
+PUBLIC = re.compile(
+    r"crdtpubsub(\.(codec|config|coordination|errors|names|streams|testing))?(\.[A-Z]\w*)?"
+)
 INTERNAL_HELPERS = re.compile(r"tests\.(support\.internals|runtime|robustness)\b")
 
 

@@ -19,12 +19,12 @@ from crdtpubsub import (
     NotSeenError,
     Snapshot,
 )
-from tests.contract.setups import BROKERS, SETUPS, also_on, not_on
+from tests.contract.setups import BROKERS, ON_REQUEST, SETUPS, also_on, not_on
 from tests.contract.watching import ids, read
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, exits, joined, message, until, until_raises
 
-pytestmark = [pytest.mark.net, also_on(*SETUPS)]
+pytestmark = [pytest.mark.net, also_on(*SETUPS, *ON_REQUEST)]
 
 REMOVED = Exit("room", "removed")
 
@@ -78,7 +78,7 @@ async def test_declared_channels_are_listed_by_prefix(setup):
         assert here.local_channels() == ("b", "user:1", "user:2", "user:3")
         assert here.local_channels("user:") == ("user:1", "user:2", "user:3")
         assert here.local_channels("z") == ()
-        if setup.name != "sharded":
+        if "sharded" not in setup.name:
             for prefix in ("", "user:", "z"):
                 assert here.channels(prefix) == here.local_channels(prefix)
 
@@ -287,7 +287,7 @@ async def test_close_ends_waits_and_removes_members_from_peers(setup):
         with pytest.raises(ClosedError):
             await here.publish("room", 1)
         assert await data(client, 1) == [item.data async for item in messages] == ["last"]
-        if setup.name != "sharded":
+        if "sharded" not in setup.name:
             with pytest.raises(ClosedError):
                 await client.get()
         else:

@@ -5,11 +5,11 @@ import time
 import pytest
 
 from crdtpubsub import Address, ClosedError, ConfigError, Exit, Member, NodeId, Outcome, Receipt
-from tests.contract.setups import BROKERS, SETUPS, also_on, not_on
+from tests.contract.setups import BROKERS, ON_REQUEST, SETUPS, also_on, not_on
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, exits, joined, message, nothing_before, until
 
-pytestmark = [pytest.mark.net, also_on(*SETUPS)]
+pytestmark = [pytest.mark.net, also_on(*SETUPS, *ON_REQUEST)]
 
 REMOVED = Exit("room", "removed")
 
@@ -156,7 +156,7 @@ async def test_each_queue_group_gets_a_message_once(setup):
 async def test_pattern_receives_the_channels_that_match(setup):
     async with setup.scopes(2) as [here, there]:
         async with await there.subscribe("orders.new", "news", pattern="orders.*") as orders:
-            assert "'orders.*'" in repr(orders.blocking if setup.name == "blocking" else orders)
+            assert "'orders.*'" in repr(orders.blocking if "blocking" in setup.name else orders)
             await there.synced(timeout=WAIT_S)
             for channel in ("orders.new", "orders.eu.paid", "order.new", "news", "orders."):
                 await here.publish(channel, channel)

@@ -8,11 +8,11 @@ from crdtpubsub import (
     NoMembersError,
     Replied,
 )
-from tests.contract.setups import SETUPS, also_on
+from tests.contract.setups import ON_REQUEST, SETUPS, also_on
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, joined, message
 
-pytestmark = [pytest.mark.net, also_on(*SETUPS)]
+pytestmark = [pytest.mark.net, also_on(*SETUPS, *ON_REQUEST)]
 
 
 @async_test
