@@ -1,5 +1,7 @@
 """The pages of the manual, and the programs in them."""
 
+import json
+import os
 import re
 from functools import cache
 from pathlib import Path
@@ -18,6 +20,8 @@ BLOCK: Final = re.compile(
     r'^```python(?: title="([^"]*)")?\n(.*?)^```[ \t]*$', re.DOTALL | re.MULTILINE
 )
 OUTPUT: Final = re.compile(r"```\n\n```text\n(.*?)^```", re.DOTALL | re.MULTILINE)
+REPLACED_VARIABLE: Final = "TEST_REPLACED_PROGRAMS"
+"""JSON of page -> file name -> text. The tests of that page then run those programs."""
 
 
 @cache
@@ -40,13 +44,14 @@ def output_of(block: str, text: str) -> str | None:
 
 def programs(page: str) -> dict[str, str]:
     """The programs that a page shows, by the file names that it gives them."""
+    replaced = json.loads(os.environ.get(REPLACED_VARIABLE, "{}")).get(page, {})
     named = [
         (name, text)
         for place, (name, text) in blocks().items()
         if place.startswith(f"{page}:") and name
     ]
     assert len({name for name, _ in named}) == len(named)
-    return dict(named)
+    return dict(named) | replaced
 
 
 def snippets(page: str, language: str) -> list[str]:

@@ -5,14 +5,9 @@ import os
 import subprocess
 import sys
 
-from tests.support.releases import ROOT, unpack_release
+from tests.support.releases import ROOT, extract
 
-REMOVED = {
-    ".sim.World.__init__ takes earlier_share=": "it added nodes of an earlier release",
-    ".sim.World.__init__ has a default for earlier_share": "the argument is gone",
-    ".sim.World.__init__ takes earlier_resumes=": "it described those nodes",
-    ".sim.World.__init__ has a default for earlier_resumes": "the argument is gone",
-}
+REMOVED = {}
 """A fact of `SURFACE` that was removed on purpose -> the reason. The changelog has the steps."""
 
 SURFACE = """
@@ -53,7 +48,7 @@ def surface_of(package):
     return set(json.loads(output))
 
 
-def test_public_names_and_arguments_remain(tmp_path_factory):
-    released = surface_of(unpack_release(tmp_path_factory))
+def test_public_names_and_arguments_remain(tmp_path):
+    released = surface_of(extract(tmp_path, "crdtpubsub"))
     assert ".Node.publish takes confirm=" in released
     assert sorted(released - surface_of(ROOT)) == sorted(REMOVED)

@@ -6,6 +6,7 @@ New pickles name no private module, so that later releases can load them too.
 import copy
 import io
 import json
+import os
 import pickle
 import shutil
 import subprocess
@@ -17,7 +18,7 @@ import pytest
 
 from crdtpubsub import ChannelMap, ConfigError, SyncNode
 from tests.project.stored_0_9.write import CLASSES, HEADERS, HERE, LASTING, LOOPBACK, describe
-from tests.support.releases import ROOT
+from tests.support.releases import ROOT, extract
 
 PICKLES = json.loads((HERE / "pickles.json").read_text())
 
@@ -89,6 +90,25 @@ def test_new_pickle_names_only_public_modules(name, protocol):
 def test_new_pickle_of_each_dataclass_names_only_public_modules(name):
     value = load(PICKLES["fields"][name][0])
     assert PublicUnpickler(io.BytesIO(pickle.dumps(value))).load() == value
+
+
+PICKLE_AGAIN = """
+import pickle, sys
+pickle.dump([pickle.loads(data) for data in pickle.load(sys.stdin.buffer)], sys.stdout.buffer)
+"""
+
+
+def test_pickles_of_the_last_release_have_the_same_attributes(tmp_path):
+    release = extract(tmp_path, "crdtpubsub")
+    texts, expected = zip(*PICKLES["values"].values(), strict=True)
+    pickled = subprocess.check_output(
+        [sys.executable, "-c", PICKLE_AGAIN],
+        input=pickle.dumps([*map(b64decode, texts)]),
+        cwd=release,
+        env=os.environ | {"PYTHONPATH": str(release)},
+    )
+    found = [*map(describe, pickle.loads(pickled))]
+    assert without_new_attributes(found, [*expected]) == [*expected]
 
 
 def test_pickled_members_keep_their_metadata_and_group():
