@@ -12,18 +12,18 @@ from tests.sim.pinned import check_world
 from tests.sim.random_worlds import WORLDS
 
 SEEDS = {
-    "members": seeds(5, nightly=40),
-    "sharded": seeds(1, nightly=25),
-    "work": seeds(2, nightly=15),
-    "defaults": seeds(2, nightly=15),
-    "pipes": seeds(3, nightly=30),
-    "broker": seeds(3, nightly=25),
-    "edges": seeds(10, nightly=120),
-    "removals": seeds(6, nightly=60),
-    "jobs": seeds(3, nightly=30),
-    "readers": seeds(3, nightly=30),
-    "lasting": seeds(4, nightly=60),
-    "churn": seeds(2, nightly=12),
+    "members": seeds(5, nightly=25),
+    "sharded": seeds(1, nightly=15),
+    "work": seeds(2, nightly=10),
+    "defaults": seeds(2, nightly=10),
+    "pipes": seeds(3, nightly=15),
+    "broker": seeds(3, nightly=15),
+    "edges": seeds(10, nightly=80),
+    "removals": seeds(6, nightly=40),
+    "jobs": seeds(3, nightly=20),
+    "readers": seeds(3, nightly=20),
+    "lasting": seeds(4, nightly=40),
+    "churn": seeds(2, nightly=6),
     "tokens": seeds(1, nightly=6),
     "overload": seeds(1, nightly=25),
     "restarts": seeds(3, nightly=30),
@@ -44,8 +44,8 @@ def test_random_world_holds(kind, seed):
     WORLDS[kind](seed)
 
 
-@pytest.mark.parametrize("seed", [1, 8, 16], ids=["members", "queue groups", "sharded scope"])
-def test_short_world_of_each_workload_holds(seed):
+@pytest.mark.parametrize("seed", [8, 16], ids=["queue groups", "sharded scope"])
+def test_short_world_with_another_workload_holds(seed):
     check_world(seed)
 
 

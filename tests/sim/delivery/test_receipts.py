@@ -13,9 +13,10 @@ from crdtpubsub.errors import UnreachableError
 from crdtpubsub.sim.faults import Weather
 from crdtpubsub.sim.receipts import wrong_verdict
 from crdtpubsub.sim.world import World
+from tests.sim.helpers import seeds
+from tests.sim.sites import each_kind_of_scope
 
 CLIENTS = ("ann", "bob", "cid")
-each_kind_of_scope = pytest.mark.parametrize("sharded", [False, True], ids=["full", "sharded"])
 
 
 def churn(seed, *, sharded):
@@ -41,10 +42,11 @@ def churn(seed, *, sharded):
     return [wrong for call in calls if (wrong := wrong_verdict(world, *call))], world.rare
 
 
+@pytest.mark.slow
 @each_kind_of_scope
 def test_receipts_are_exact_while_members_change(sharded):
     seen = Counter()
-    for seed in range(4):
+    for seed in seeds(2, nightly=4):
         wrong, rare = churn(seed, sharded=sharded)
         assert not wrong, f"seed {seed}"
         seen += rare

@@ -9,7 +9,7 @@ from crdtpubsub._protocol.waits.members import KEY, MemberWait
 from crdtpubsub.sim import World
 from crdtpubsub.sim.faults import CALM
 from tests.sim.clusters import BehindBroker, OneSeed
-from tests.sim.helpers import numbers, seeds
+from tests.sim.helpers import numbers, seeds, slow
 from tests.sim.sites import (
     APP,
     each_kind_of_scope,
@@ -126,7 +126,7 @@ def test_replacement_of_a_killed_process_gets_no_gap_and_keeps_no_link():
     assert killed.endpoint not in newcomer.engine.cluster.links
 
 
-@pytest.mark.parametrize("nodes", [2, 40])
+@pytest.mark.parametrize("nodes", [2, *slow(40)])
 def test_newcomer_does_not_wait_for_a_script_that_has_exited_before_any_handshake(nodes):
     world, *_ = site(False, nodes=nodes, weather=replace(CALM, delay_s=0.01))
     script = world.slots[world.add_node()]

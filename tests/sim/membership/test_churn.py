@@ -66,10 +66,12 @@ def comparisons_beside_many_callers(seed=0):
     assert world.counters()["stubborn"] - before <= pairs * (seconds + 1), "too many comparisons"
 
 
+@pytest.mark.slow
 def test_questions_are_not_repeated_into_a_backlog():
     questions_behind_a_backlog()
 
 
+@pytest.mark.slow
 def test_callers_of_met_do_not_multiply_the_comparisons_of_members():
     comparisons_beside_many_callers()
 

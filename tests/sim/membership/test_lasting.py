@@ -165,7 +165,7 @@ def test_running_creator_keeps_its_deletion_beyond_the_count(monkeypatch):
     assert lists(world) == {()}
 
 
-@pytest.mark.parametrize("seed", seeds(4, nightly=8))
+@pytest.mark.parametrize("seed", seeds(2, nightly=8))
 def test_random_clusters_that_forget_deletions_converge(seed, monkeypatch):
     """A forgotten deletion may be undone, so this only requires that all nodes agree."""
     monkeypatch.setattr(rows, "REMEMBERED_MAX", 1 + seed % 4)

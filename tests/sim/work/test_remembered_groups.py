@@ -122,9 +122,11 @@ ENDINGS = {
 }
 
 
-@each_mode
 @pytest.mark.parametrize("ending", ENDINGS)
-@pytest.mark.parametrize("has_pipes", [False, True])
+@pytest.mark.parametrize(
+    ("mode", "has_pipes"),  # pipes carry joins only between full nodes
+    [("full", False), ("full", True), ("sharded", False), ("owner", True), ("peers", False)],
+)
 def test_routes_name_a_group_without_a_gap_until_it_expires(mode, ending, has_pipes):
     world = Work(mode, has_pipes=has_pipes)
     world.add_worker(visible=has_pipes)
