@@ -6,14 +6,16 @@ import re
 import signal
 import subprocess
 from collections.abc import Iterator
-from contextlib import contextmanager, redirect_stderr, redirect_stdout
+from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout
 from io import StringIO
 from pathlib import Path
 from typing import Any, Final
 from unittest.mock import patch
 
+from crdtpubsub import SyncNode
 from crdtpubsub._util import system
 from crdtpubsub.cli.__main__ import main
+from tests.support.brokers import KINDS, Broker
 from tests.support.forking import python
 from tests.support.nodes import wait_until
 from tests.support.systems import WINDOWS, runs
@@ -122,6 +124,28 @@ def running(world: str, *arguments: str, **env: str) -> Iterator[Running]:
             yield Running(process, signal_file)
         finally:
             process.kill()
+
+
+@contextmanager
+def subscriber(world: str, *arguments: str, **env: str) -> Iterator[Running]:
+    """Start `sub`, and wait until it has subscribed."""
+    with running(world, "sub", *arguments, **env) as sub:
+        assert " is in " in sub.word()
+        yield sub
+
+
+def start_first_node(
+    stack: ExitStack, transport: str, name: str
+) -> tuple[SyncNode, dict[str, Any], list[str]]:
+    """Return a node, and the arguments with which another node and a command join it."""
+    if transport in KINDS:
+        url = stack.enter_context(Broker(transport)).url
+        node = stack.enter_context(SyncNode(name=name, broker=url))
+        return node, {"broker": url}, ["--broker", url]
+    if transport == "tcp":
+        node = stack.enter_context(SyncNode("tcp://127.0.0.1:*", name=name))
+        return node, {"seeds": [node.endpoint]}, ["--seed", node.endpoint]
+    return stack.enter_context(SyncNode(name=name)), {}, []
 
 
 def wait_gone(pids: list[int]) -> None:

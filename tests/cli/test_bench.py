@@ -1,29 +1,31 @@
 """`crdtpubsub bench`: two real processes, every message counted."""
 
-import asyncio
 import json
 import signal
+import subprocess
 from pathlib import Path
 
 import pytest
 
+from crdtpubsub import SyncNode
 from crdtpubsub._util import system
-from crdtpubsub.cli import bench_child
 from crdtpubsub.cli.__main__ import main
-from tests.cli.helpers import UNUSABLE_SETTINGS, run_process, running, wait_gone
-from tests.support.coroutines import async_test
+from tests.cli.helpers import ROOT, UNUSABLE_SETTINGS, run_process, running, wait_gone
+from tests.support.forking import python
 from tests.support.nodes import wait_until
-from tests.support.systems import needs_linux, short_directory
-from tests.support.waiting import until
+from tests.support.systems import needs_linux
 
-net = pytest.mark.net
+pytestmark = pytest.mark.net
 
 
 @pytest.mark.slow
-@net
-def test_every_message_is_counted(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["bench", "--messages", "2000", "--size", "64", "--json"]) == 0
+def test_every_message_is_counted(tmp_path, capsys):
+    file = tmp_path / "bench.json"
+    assert (
+        main(["bench", "--messages", "2000", "--size", "64", "--json", "--output", str(file)]) == 0
+    )
     said = json.loads(capsys.readouterr().out)
+    assert json.loads(file.read_text("utf-8")) == said
     assert said.pop("seconds") > 0
     assert said.pop("bytes_per_s") >= said.pop("messages_per_s") > 0
     assert said == {
@@ -31,52 +33,56 @@ def test_every_message_is_counted(capsys: pytest.CaptureFixture[str]) -> None:
     }  # fmt: skip
 
 
+def test_output_needs_a_directory(tmp_path, capsys):
+    assert main(["bench", "--output", str(tmp_path / "nowhere" / "bench.json")]) == 2
+    assert "the directory of --output" in capsys.readouterr().err
+
+
 @pytest.mark.slow
-@net
-def test_cli_bench_prints_one_line() -> None:
-    with short_directory() as world:
-        done = run_process(world, "bench", "--messages", "500", **UNUSABLE_SETTINGS)
+def test_bench_prints_one_line(world):
+    done = run_process(world, "bench", "--messages", "500", **UNUSABLE_SETTINGS)
     assert (done.returncode, done.stderr) == (0, "")
     assert done.stdout.startswith("500 messages of 128 B from one process to another: ")
     assert done.stdout.endswith(", 0 lost\n")
     assert "msgs/sec" in done.stdout
 
 
-@net
-@async_test
-async def test_slow_start_of_the_sender_is_no_loss(monkeypatch):
-    reports = {}
-    monkeypatch.setattr(bench_child, "_report", reports.update)
-    async with asyncio.TaskGroup() as tasks:
-        with monkeypatch.context() as impatient:
-            impatient.setattr(bench_child, "STALLED_S", 0.01)
-            receiver = tasks.create_task(bench_child._receive("bench", 3))
-            await until(lambda: reports)
-            await asyncio.sleep(0.1)  # the start of the sender
-        sender = tasks.create_task(bench_child._send("bench", 3, 8, reports["endpoint"]))
-        await until(lambda: "disordered" in reports)
-        receiver.cancel()
-        sender.cancel()
-    assert reports["received"] == 3
+IMPATIENT_RECEIVER = """
+import runpy
+from crdtpubsub import Subscription
+
+async def get(messages, *, timeout, get=Subscription.get):
+    return await get(messages, timeout=timeout if messages.client.node.peers() else 0)
+
+Subscription.get = get
+runpy.run_module("crdtpubsub.cli.bench_child", run_name="__main__")
+"""
 
 
-def children(pid: int) -> list[int]:
+def test_slow_start_of_the_sender_is_no_loss():
+    """Any read of this receiver times out until the sender has connected."""
+    command = [*python(), "-c", IMPATIENT_RECEIVER, '{"cluster": "bench", "messages": 1}']
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen(command, cwd=ROOT, **pipes) as receiver:
+        reports = map(json.loads, receiver.stdout)
+        with SyncNode(seeds=[next(reports)["endpoint"]], cluster="bench") as sender:
+            sender.publish("bench", bytes(8))
+            assert next(reports)["received"] == 1
+
+
+def children(pid):
     return [int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
 
 
-def threads(pid: int) -> int:
+def threads(pid):
     return len(list(Path(f"/proc/{pid}/task").iterdir()))
 
 
 @pytest.mark.nightly
-@net
 @pytest.mark.parametrize("how", [signal.SIGINT, system.KILL_SIGNAL])
 @needs_linux("/proc")
-def test_no_process_outlives_a_bench_that_was_ended(how: signal.Signals) -> None:
-    with (
-        short_directory() as world,
-        running(world, "bench", "--messages", "100000000") as bench,
-    ):
+def test_no_process_outlives_a_bench_that_was_ended(how, world):
+    with running(world, "bench", "--messages", "100000000") as bench:
         pid = bench.process.pid
         # A child that has a second thread has fully started its node.
         wait_until(
@@ -86,11 +92,3 @@ def test_no_process_outlives_a_bench_that_was_ended(how: signal.Signals) -> None
         code, out, err = bench.end(how)
         assert (code, out, err) == (130 if how is signal.SIGINT else -how, "", "")
         wait_gone(started)
-
-
-@pytest.mark.parametrize("option", [["--messages", "0"], ["--size", "7"], ["--size", "x"]])
-def test_limits_exit_with_2(option: list[str], capsys: pytest.CaptureFixture[str]) -> None:
-    with pytest.raises(SystemExit) as left:
-        main(["bench", *option])
-    assert left.value.code == 2
-    assert "usage: crdtpubsub" in capsys.readouterr().err

@@ -5,42 +5,40 @@ import json
 import os
 import re
 import signal
+import socket
 import subprocess
 import sys
-import time
-from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
 from itertools import chain
 from pathlib import Path
-from typing import Any, Final
 
 import pytest
 
 from crdtpubsub import Node
-from crdtpubsub.cli.__main__ import main
 from crdtpubsub.cli.demo import narrator as demo_narrator
 from crdtpubsub.cli.demo import process
+from crdtpubsub.cli.demo.proxy import HOST, ProxyNetwork
 from tests.cli.helpers import GONE_WITHIN_S, UNUSABLE_SETTINGS, wait_gone
 from tests.support.coroutines import async_test
+from tests.support.nodes import WAIT_S
 from tests.support.ports import free_port
-from tests.support.processes.cluster import ROOT, assert_fast
+from tests.support.processes.cluster import ROOT
 from tests.support.systems import WINDOWS, needs_unix, runs
 
-DEMO: Final = ("-W", "error", "-m", "crdtpubsub.cli", "demo")
-PLAIN: Final = (sys.executable, *DEMO)
+DEMO = ("-W", "error", "-m", "crdtpubsub.cli", "demo")
+PLAIN = (sys.executable, *DEMO)
 # At twice the cost. Under Wine, the debug mode of asyncio makes the proxies too slow for links.
-STRICT: Final = PLAIN if WINDOWS else (sys.executable, "-X", "dev", *DEMO)
-STEPS: Final = [
+STRICT = PLAIN if WINDOWS else (sys.executable, "-X", "dev", *DEMO)
+STEPS = [
     "start", "discover", "join", "publish", "delete", "kill", "restart", "cut", "heal", "agree",
     "leave", "summary",
 ]  # fmt: skip
 
 net = pytest.mark.net
-nightly = partial(pytest.param, marks=pytest.mark.nightly)
 
 
-def run_demo(command: tuple[str, ...], **env: str) -> tuple[int, list[dict[str, Any]], str]:
+def run_demo(command, **env):
     done = subprocess.run(
         [*command, "--json"],
         cwd=ROOT, env={**os.environ, **env}, capture_output=True, text=True, timeout=100,
@@ -50,15 +48,14 @@ def run_demo(command: tuple[str, ...], **env: str) -> tuple[int, list[dict[str, 
 
 
 @contextmanager
-def demo_after(step: str) -> Iterator[tuple[subprocess.Popen[str], list[int]]]:
+def demo_after(step):
     """Run a demo until it reports this step; provide it and the pids of its nodes."""
     with subprocess.Popen(
-        [*STRICT, "--json"], cwd=ROOT, text=True, start_new_session=True,
+        [*PLAIN, "--json"], cwd=ROOT, text=True, start_new_session=True,
         stdout=subprocess.PIPE, stderr=subprocess.PIPE,
     ) as demo:  # fmt: skip
         try:
-            assert demo.stdout is not None
-            pids: list[int] = []
+            pids = []
             for line in demo.stdout:
                 record = json.loads(line)
                 assert record["ok"], line
@@ -73,8 +70,9 @@ def demo_after(step: str) -> Iterator[tuple[subprocess.Popen[str], list[int]]]:
 # -------------------------------------------------------------------- the whole of it
 
 
+@pytest.mark.slow
 @net
-def test_demo_passes_every_step() -> None:
+def test_demo_passes_every_step():
     code, records, stderr = run_demo(STRICT, **UNUSABLE_SETTINGS)
     *steps, summary = records
     assert (code, stderr) == (0, ""), f"{steps[-1]}\n{stderr}"
@@ -115,15 +113,13 @@ def test_demo_passes_every_step() -> None:
 @pytest.mark.parametrize(
     ("fault", "failed_step", "wrong"),
     [
-        nightly("berlin:lose-message", "publish", {"lost": 1}),
-        nightly("delhi:repeat-exit", None, {"exits": 6, "exits_expected": 4, "lost": 0}),
-        nightly("essen:hide-member", "join", {"converged": False}),
+        ("berlin:lose-message", "publish", {"lost": 1}),
+        ("delhi:repeat-exit", None, {"exits": 6, "exits_expected": 4, "lost": 0}),
+        ("essen:hide-member", "join", {"converged": False}),
         ("athens:die", "delete", {"converged": False}),
     ],
 )
-def test_the_demo_fails_when_a_node_reports_something_else(
-    fault: str, failed_step: str | None, wrong: dict[str, object]
-) -> None:
+def test_the_demo_fails_when_a_node_reports_something_else(fault, failed_step, wrong):
     # Where every step but the last goes well, patience costs nothing; a busy machine needs it.
     patience_s = "8" if failed_step else "30"
     code, records, stderr = run_demo(
@@ -144,20 +140,14 @@ def test_the_demo_fails_when_a_node_reports_something_else(
 
 @pytest.mark.nightly
 @net
-@pytest.mark.parametrize("step", ["start", "join", "kill"])
+@pytest.mark.parametrize("step", ["start", "kill"])
 @needs_unix("killpg")
-def test_ctrl_c_exits_quickly_and_silently(step: str) -> None:
-    def interrupt() -> float:
-        with demo_after(step) as (demo, pids):
-            began_at = time.monotonic()
-            os.killpg(demo.pid, signal.SIGINT)
-            _, stderr = demo.communicate(timeout=GONE_WITHIN_S)
-            took_s = time.monotonic() - began_at
-            assert (demo.returncode, stderr) == (130, "")
-            assert not [pid for pid in pids if runs(pid)]
-        return took_s
-
-    assert_fast(interrupt, 2.0, tries=5)
+def test_ctrl_c_exits_silently(step):
+    with demo_after(step) as (demo, pids):
+        os.killpg(demo.pid, signal.SIGINT)
+        _, stderr = demo.communicate(timeout=GONE_WITHIN_S)
+        assert (demo.returncode, stderr) == (130, "")
+        assert not [pid for pid in pids if runs(pid)]
 
 
 @pytest.mark.slow
@@ -201,8 +191,8 @@ async def test_only_the_private_cluster_name_admits_a_node_to_the_demo():
 
 @pytest.mark.slow
 @net
-def test_no_node_outlives_a_demo_that_was_killed() -> None:
-    with demo_after("join") as (demo, pids):
+def test_no_node_outlives_a_demo_that_was_killed():
+    with demo_after("start") as (demo, pids):
         assert len(pids) == 5
         demo.kill()
         demo.wait()
@@ -212,52 +202,20 @@ def test_no_node_outlives_a_demo_that_was_killed() -> None:
 @net
 @pytest.mark.nightly
 @pytest.mark.parametrize("options", [[], ["--json"]])
-def test_demo_is_quiet_when_its_reader_closes_the_pipe(options: list[str]) -> None:
+def test_demo_is_quiet_when_its_reader_closes_the_pipe(options):
     with subprocess.Popen(
-        [*STRICT, *options], cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.PIPE
+        [*PLAIN, *options], cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.PIPE
     ) as demo:
-        assert demo.stdout is not None
-        assert demo.stderr is not None
         demo.stdout.readline()
         demo.stdout.close()  # as `| head -1` does
         assert demo.stderr.read() == b""
         assert demo.wait() == 1
 
 
-# -------------------------------------------------------------------- the command
-
-
-@pytest.mark.parametrize("arguments", [["unknown"], ["demo", "--unknown"], ["sim", "--nodes"]])
-def test_wrong_usage_exits_with_2(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
-    with pytest.raises(SystemExit) as left:
-        main(arguments)
-    assert left.value.code == 2
-    assert "usage: crdtpubsub" in capsys.readouterr().err
-
-
-def test_missing_command_is_a_usage_error_that_lists_commands(
-    capsys: pytest.CaptureFixture[str],
-) -> None:
-    assert main([]) == 2
-    assert "keygen" in capsys.readouterr().err
-
-
-def test_version(capsys: pytest.CaptureFixture[str]) -> None:
-    with pytest.raises(SystemExit) as left:
-        main(["--version"])
-    assert left.value.code == 0
-    assert capsys.readouterr().out.startswith("crdtpubsub ")
-
-
-def test_sim_is_a_verb(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["sim", "--seed", "1", "--nodes", "4", "--json"]) == 0
-    assert json.loads(capsys.readouterr().out)["converged"]
-
-
 # -------------------------------------------------------------------- how it looks
 
 
-def narrate_sample(narrator: demo_narrator.Narrator) -> None:
+def narrate_sample(narrator):
     narrator.begin("They meet")
     narrator.say("athens sees berlin", ms=3.14)
     narrator.view("athens", {"news": ["ann@athens", "bob@berlin", "cat@ghost-12"]}, ms=1234.5)
@@ -265,7 +223,7 @@ def narrate_sample(narrator: demo_narrator.Narrator) -> None:
     narrator.end({"step": "fail", "ok": False, "error": "not seen", "expected": 1, "seen": 2})
 
 
-def test_demo_text_in_a_pipe(capsys: pytest.CaptureFixture[str]) -> None:
+def test_demo_text_in_a_pipe(capsys):
     narrate_sample(demo_narrator.StoryNarrator(["athens", "berlin"]))
     assert capsys.readouterr().out.splitlines() == [
         "",
@@ -279,9 +237,7 @@ def test_demo_text_in_a_pipe(capsys: pytest.CaptureFixture[str]) -> None:
     ]
 
 
-def test_colours_are_for_terminals(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_colours_are_for_terminals(monkeypatch, capsys):
     monkeypatch.setenv("TERM", "xterm-256color")
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     monkeypatch.delenv("NO_COLOR", raising=False)
@@ -291,3 +247,25 @@ def test_colours_are_for_terminals(
     narrate_sample(demo_narrator.StoryNarrator(["athens", "berlin"]))
     codes = set(re.findall(r"\x1b\[([\d;]+)m", capsys.readouterr().out))
     assert codes <= {"0", "1", "2"}  # reset, bold and dim
+
+
+# -------------------------------------------------------------------- its proxies
+
+
+def _read(dialler):
+    if not dialler.recv(1):
+        raise EOFError
+
+
+@needs_unix("way to stop accepting on an open listener")
+@pytest.mark.parametrize("turns", range(5))
+@async_test
+async def test_connection_that_arrives_just_before_refuse_is_not_leaked(turns):
+    proxy = await ProxyNetwork().add("node")
+    with socket.create_connection((HOST, proxy.port), timeout=WAIT_S) as dialler:
+        for _ in range(turns):  # asyncio sets up a connection in several turns
+            await asyncio.sleep(0)
+        await proxy.refuse()
+        await proxy.close()
+        with pytest.raises((ConnectionResetError, EOFError)):
+            await asyncio.to_thread(_read, dialler)

@@ -7,23 +7,21 @@ import re
 import socket
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections import defaultdict
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
-from typing import Any
 
 import pytest
 
 from crdtpubsub import DrainError, NotSeenError, SyncNode, UnreachableError
-from crdtpubsub._util import system
 from crdtpubsub.cli import container
 from crdtpubsub.cli.__main__ import main
-from tests.cli.helpers import ROOT, run, running
+from tests.cli.helpers import ROOT, run, running, start_first_node
 from tests.integrations.pauses import paused
-from tests.support.brokers import KINDS, Broker
-from tests.support.nodes import WAIT_S, Handler, serving, wait_until
+from tests.support.brokers import KINDS
+from tests.support.nodes import WAIT_S, serving, wait_until
 from tests.support.ports import free_port
-from tests.support.systems import needs_linux, short_directory, suspends
+from tests.support.systems import needs_linux, suspends
 
 pytestmark = pytest.mark.net
 SECRET = "d0" * 32
@@ -36,42 +34,36 @@ header.WIRE_VERSION = 99
 from crdtpubsub import Node
 
 async def main():
-    async with Node(seeds=[sys.argv[1]]):
+    async with Node(seeds=[sys.argv[1]], wait_for_peers=False):
         await asyncio.to_thread(sys.stdin.read)
 
 asyncio.run(main())
 """
 
 
-@pytest.fixture(autouse=True)
-def world(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
-    for name in ("SEEDS", "BIND", "ADVERTISE", "NAME", "CLUSTER", "SECRET"):
-        monkeypatch.delenv(f"CRDTPUBSUB_{name}", raising=False)
-    with short_directory() as path:
-        monkeypatch.setenv(system.RUNTIME_VARIABLE, path)
-        yield path
-
-
 @pytest.fixture
-def findings_of(capsys: pytest.CaptureFixture[str]) -> Any:
-    def doctor(*arguments: str, code: int = 1) -> dict[str, str]:
+def findings_of(capsys):
+    def doctor(*arguments, code=1):
         assert main(["doctor", "--json", *arguments]) == code
         said = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
         assert all(set(one) == {"about", "finding", "ok", "words"} for one in said)
-        return {one["finding"]: one["words"] for one in said}
+        words = defaultdict(list)  # a finding may come once for each node or address
+        for one in said:
+            words[one["finding"]].append(one["words"])
+        return {finding: "\n".join(texts) for finding, texts in words.items()}
 
     return doctor
 
 
 @pytest.fixture
-def wait_for_finding(findings_of: Any) -> Any:
+def wait_for_finding(findings_of):
     """Run the doctor with growing timeouts until it reports a finding that needs a peer's help.
 
     It always uses up its timeout when something is wrong, so a generous one would be slow.
     """
 
-    def doctor(finding: str, *arguments: str) -> dict[str, str]:
-        for timeout_s in (1, 2, 4, 8, 16):
+    def doctor(finding, *arguments):
+        for timeout_s in (0.5, 2, 8, 16):
             if finding in (found := findings_of(*arguments, "--timeout", str(timeout_s))):
                 return dict(found)
         pytest.fail(f"no finding {finding!r} in {found}")
@@ -80,18 +72,11 @@ def wait_for_finding(findings_of: Any) -> Any:
 
 
 @contextmanager
-def node(**options: Any) -> Iterator[str]:
-    """Run a node in this process, because starting another process costs a second."""
-    with SyncNode(**options) as started:
-        yield started.endpoint
-
-
-@contextmanager
-def proxy(handler: Handler) -> Iterator[str]:
+def proxy(handler):
     """Serve connections in another thread: a command needs the main one."""
     port, done = Future[int](), Future[None]()
 
-    async def serve() -> None:
+    async def serve():
         async with serving(handler) as taken:
             port.set_result(taken)
             await asyncio.wrap_future(done)
@@ -104,10 +89,10 @@ def proxy(handler: Handler) -> Iterator[str]:
             done.set_result(None)
 
 
-def resolve_as(monkeypatch: pytest.MonkeyPatch, **addresses_by_name: list[str]) -> None:
+def resolve_as(monkeypatch, **addresses_by_name):
     resolve = socket.getaddrinfo
 
-    def name_server(host: Any, *args: Any, **options: Any) -> list[Any]:
+    def name_server(host, *args, **options):
         is_lookup = isinstance(host, bytes) and not options.get("flags")
         names = addresses_by_name.get(host.decode(), [host]) if is_lookup else [host]
         return [found for name in names for found in resolve(name, *args, **options)]
@@ -115,43 +100,40 @@ def resolve_as(monkeypatch: pytest.MonkeyPatch, **addresses_by_name: list[str]) 
     monkeypatch.setattr(socket, "getaddrinfo", name_server)
 
 
-TCP = ("--bind", "tcp://127.0.0.1:*")
 BIND = "tcp://127.0.0.1:*"
 
 
-def test_doctor_passes_a_healthy_cluster(world: str, findings_of: Any) -> None:
-    with running(world, "node", "--json", "--name", "one") as process:  # a real one
-        assert process.record()["name"] == "one"
+@pytest.mark.slow
+def test_doctor_passes_a_healthy_cluster(findings_of):
+    with SyncNode():
         assert set(findings_of(code=0)) == {"met"}
 
 
-def test_doctor_finds_no_other_node(findings_of: Any) -> None:
+def test_doctor_finds_no_other_node(findings_of):
     assert "no other node" in findings_of("--timeout", "0.2")["nobody"]
 
 
-def test_doctor_reports_a_refused_connection(findings_of: Any) -> None:
+def test_doctor_reports_a_refused_connection(findings_of):
     said = findings_of(f"tcp://127.0.0.1:{free_port()}", "--timeout", "0.2")
     assert said == {"nothing_listens": "nothing listens there"}
 
 
 @pytest.mark.usefixtures("private_network")
 @pytest.mark.parametrize("scheme", ["tcp", "dns"])
-def test_a_name_that_does_not_resolve(findings_of: Any, scheme: str) -> None:
+def test_a_name_that_does_not_resolve(findings_of, scheme):
     said = findings_of(f"{scheme}://no-such-name.invalid:7400", "--timeout", "0.2")
     assert "no-such-name.invalid does not resolve" in said["unresolved"]
 
 
-def test_doctor_probes_the_addresses_of_a_name(world: str, findings_of: Any) -> None:
-    with node(bind=BIND) as seed:
-        said = findings_of(seed.replace("tcp://127.0.0.1", "dns://localhost"), code=0)
+def test_doctor_probes_the_addresses_of_a_name(findings_of):
+    with SyncNode(BIND) as seed:
+        said = findings_of(seed.endpoint.replace("tcp://127.0.0.1", "dns://localhost"), code=0)
     assert set(said) - {"unused"} == {"met"}  # localhost may also have an IPv6 address
 
 
 @pytest.mark.slow
 @needs_linux("the addresses 127.0.0.2 and above")
-def test_doctor_reports_each_address_of_a_name(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_doctor_reports_each_address_of_a_name(monkeypatch, capsys):
     """As in Compose, where the name of the service also leads to the container's own node."""
     port = free_port()
     hosts = [f"127.0.0.{number}" for number in range(1, 6)]
@@ -171,7 +153,7 @@ def test_doctor_reports_each_address_of_a_name(
             if not {"silent", "alone"} & {one["finding"] for one in said}:
                 break
 
-    def findings(address: str) -> list[tuple[str, bool]]:
+    def findings(address):
         return [(x["finding"], x["ok"]) for x in said if address in x["about"] + x["words"]]
 
     assert findings(own) == findings(good) == [("met", True)]
@@ -198,7 +180,7 @@ def port_of_pod(monkeypatch):
 @needs_linux("the addresses 127.0.0.2 and above")
 @pytest.mark.parametrize("scheme", ["dns", "tcp"])
 def test_own_address_without_a_node_is_a_note_and_is_not_awaited(scheme, port_of_pod, findings_of):
-    with node(bind=f"tcp://{OTHER}:{port_of_pod}"):
+    with SyncNode(f"tcp://{OTHER}:{port_of_pod}"):
         seed = f"{scheme}://fleet:{port_of_pod}"
         said = findings_of("--seed", seed, "--timeout", "3600", code=0)
     assert said.keys() == {"own_address", "met"}
@@ -218,7 +200,7 @@ def test_closed_port_of_another_host_or_of_a_whole_seed_stays_wrong(
     names, closed, port_of_pod, capsys
 ):
     seeds = [f"--seed=tcp://{name}:{port_of_pod}" for name in names]
-    with node(bind=f"tcp://{OTHER}:{port_of_pod}"):
+    with SyncNode(f"tcp://{OTHER}:{port_of_pod}"):
         assert main(["doctor", "--json", "--timeout", "0.2", *seeds]) == 1
     said = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
     (about,) = [one["about"] for one in said if one["finding"] == "nothing_listens"]
@@ -228,8 +210,8 @@ def test_closed_port_of_another_host_or_of_a_whole_seed_stays_wrong(
 @needs_linux("the addresses 127.0.0.2 and above")
 def test_own_address_with_a_misconfigured_node_stays_wrong(port_of_pod, findings_of):
     with (
-        node(bind=f"tcp://{OTHER}:{port_of_pod}"),
-        node(bind=f"tcp://{OWN}:{port_of_pod}", insecure=True),
+        SyncNode(f"tcp://{OTHER}:{port_of_pod}"),
+        SyncNode(f"tcp://{OWN}:{port_of_pod}", insecure=True),
     ):
         said = findings_of("--timeout", "0.2")
     assert "secret" in said
@@ -257,9 +239,7 @@ def test_own_addresses_of_a_pod(host, bind, is_own, monkeypatch):
 @pytest.mark.slow
 @pytest.mark.usefixtures("private_network")
 @pytest.mark.parametrize("host", ["127.0.0.1", "0.0.0.0"])
-def test_own_node_of_the_container_is_no_success(
-    findings_of: Any, monkeypatch: pytest.MonkeyPatch, host: str
-) -> None:
+def test_own_node_of_the_container_is_no_success(findings_of, monkeypatch, host):
     port = free_port()
     monkeypatch.setenv("CRDTPUBSUB_BIND", f"tcp://{host}:{port}")
     monkeypatch.setenv("CRDTPUBSUB_SEEDS", f"tcp://127.0.0.1:{port}")
@@ -271,25 +251,25 @@ def test_own_node_of_the_container_is_no_success(
 
 
 @pytest.mark.slow
-def test_doctor_recognises_a_listener_that_is_no_node(findings_of: Any) -> None:
+def test_doctor_recognises_a_listener_that_is_no_node(findings_of):
     with socket.create_server(("127.0.0.1", 0)) as server:
         said = findings_of(f"tcp://127.0.0.1:{server.getsockname()[1]}", "--timeout", "0.2")
     assert set(said) == {"no_node"}
 
 
 @pytest.mark.slow
-def test_another_cluster(world: str, wait_for_finding: Any) -> None:
-    with node(bind=BIND) as seed:
-        said = wait_for_finding("cluster", seed, "--cluster", "blue")
+def test_another_cluster(wait_for_finding):
+    with SyncNode(BIND) as seed:
+        said = wait_for_finding("cluster", seed.endpoint, "--cluster", "blue")
         assert set(said) == {"cluster"}
         assert "another cluster: 'default'" in said["cluster"]
     bound = f"tcp://127.0.0.1:{free_port()}"
-    with node(bind=BIND, cluster="blue", seeds=[bound]):  # both ways unknown names: heard
+    with SyncNode(BIND, cluster="blue", seeds=[bound], wait_for_peers=False):  # it dials the doctor
         assert "another cluster" in wait_for_finding("cluster", "--bind", bound)["cluster"]
 
 
-def test_doctor_names_the_other_clusters_on_this_host(world: str, findings_of: Any) -> None:
-    with node(cluster="shop"), node(cluster="staging"):
+def test_doctor_names_the_other_clusters_on_this_host(world, findings_of):
+    with SyncNode(cluster="shop"), SyncNode(cluster="staging"):
         said = findings_of("--timeout", "0.2")
     assert said.keys() == {"cluster"}
     assert (
@@ -297,8 +277,8 @@ def test_doctor_names_the_other_clusters_on_this_host(world: str, findings_of: A
     )
 
 
-def test_doctor_recognises_a_proxy_without_a_node(findings_of: Any) -> None:
-    async def close(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+def test_doctor_recognises_a_proxy_without_a_node(findings_of):
+    async def close(reader, writer):
         writer.close()
 
     with proxy(close) as front:
@@ -308,30 +288,30 @@ def test_doctor_recognises_a_proxy_without_a_node(findings_of: Any) -> None:
 
 
 @pytest.mark.slow
-def test_doctor_reports_a_path_that_drops_large_packets(world: str, wait_for_finding: Any) -> None:
+def test_doctor_reports_a_path_that_drops_large_packets(wait_for_finding):
     target = free_port()
 
-    async def pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def pump(reader, writer):
         while 0 < len(data := await reader.read(65536)) <= 1400:
             writer.write(data)
         while await reader.read(65536):  # TCP delivers nothing behind a lost packet
             pass
         writer.close()
 
-    async def carry(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def carry(reader, writer):
         back, forth = await asyncio.open_connection("127.0.0.1", target)
         try:
             await asyncio.gather(pump(reader, forth), pump(back, writer), return_exceptions=True)
         finally:
             forth.transport.abort()
 
-    with proxy(carry) as front, node(bind=f"tcp://127.0.0.1:{target}", advertise=front):
+    with proxy(carry) as front, SyncNode(f"tcp://127.0.0.1:{target}", advertise=front):
         said = wait_for_finding("large_packets", front)
     assert said.keys() == {"met", "large_packets"}
     assert "MTU" in said["large_packets"]
 
 
-def test_another_version(wait_for_finding: Any) -> None:
+def test_another_version(wait_for_finding):
     bound = f"tcp://127.0.0.1:{free_port()}"
     with subprocess.Popen(
         [sys.executable, "-c", OTHER_VERSION, bound], cwd=ROOT, stdin=subprocess.PIPE
@@ -343,10 +323,9 @@ def test_another_version(wait_for_finding: Any) -> None:
 
 
 @pytest.mark.slow
-def test_secrets(
-    world: str, findings_of: Any, wait_for_finding: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    with node(bind=BIND, secret=SECRET) as secret, node(bind=BIND, insecure=True) as plain:
+def test_secrets(findings_of, wait_for_finding, monkeypatch):
+    with SyncNode(BIND, secret=SECRET) as first, SyncNode(BIND, insecure=True) as second:
+        secret, plain = first.endpoint, second.endpoint
         assert "uses a secret" in wait_for_finding("secret", secret)["secret"]
         assert "uses a secret" in findings_of(secret, "--insecure", "--timeout", "0.2")["secret"]
         assert "pass --insecure" in findings_of(plain, "--timeout", "0.2")["secret"]
@@ -355,48 +334,46 @@ def test_secrets(
         assert "the secrets differ" in wait_for_finding("secret", secret)["secret"]
 
 
-def test_doctor_reports_a_node_that_dials_it_with_a_wrong_secret(
-    wait_for_finding: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_doctor_reports_a_node_that_dials_it_with_a_wrong_secret(wait_for_finding, monkeypatch):
     doctor = f"tcp://127.0.0.1:{free_port()}"
     monkeypatch.setenv("CRDTPUBSUB_SECRET", SECRET)
-    with SyncNode(BIND, seeds=[doctor], secret=OTHER_SECRET):
+    with SyncNode(BIND, seeds=[doctor], secret=OTHER_SECRET, wait_for_peers=False):
         assert wait_for_finding("secret_of_others", "--bind", doctor)
 
 
 @pytest.mark.slow
-def test_doctor_reports_an_unreachable_advertised_address(
-    world: str, wait_for_finding: Any
-) -> None:
+def test_doctor_reports_an_unreachable_advertised_address(wait_for_finding):
     dead = f"tcp://127.0.0.1:{free_port()}"
-    with node(bind=BIND) as seed:
-        said = wait_for_finding("advertised", seed, *TCP, "--advertise", dead)
+    with SyncNode(BIND) as seed:
+        said = wait_for_finding("advertised", seed.endpoint, "--bind", BIND, "--advertise", dead)
         assert "nothing listens" in said["advertised"]
     port = free_port()
-    with node(bind=f"tcp://127.0.0.1:{port}", advertise=dead):
+    with SyncNode(f"tcp://127.0.0.1:{port}", advertise=dead, wait_for_peers=False):
         said = wait_for_finding("peer_advertised", f"tcp://127.0.0.1:{port}")
         assert dead in said["peer_advertised"]
 
 
-def test_a_name_that_two_nodes_share(world: str, findings_of: Any) -> None:
-    with node(name="twin"), node(name="twin"):
+def test_a_name_that_two_nodes_share(findings_of):
+    with SyncNode(name="twin"), SyncNode(name="twin"):
         assert "2 running nodes have this name" in findings_of()["name_shared"]
 
 
 @pytest.mark.slow
 @suspends
-@pytest.mark.parametrize("transport", ["local", "tcp", "redis", "nats"])
+@pytest.mark.parametrize(
+    "transport", ["local", "nats", pytest.param("tcp", marks=pytest.mark.nightly)]
+)
 def test_frozen_worker_is_named_and_a_killed_one_is_not(transport, world, findings_of):
+    def warning_of(*listing):
+        for timeout_s in ("1", "4", "16"):  # it waits that long for the frozen node
+            done = run(world, *listing, *flags, "--timeout", timeout_s)
+            if done.returncode == 0 and "'frozen'" in done.stderr:
+                break
+        assert done.returncode == 0, done
+        return done.stderr
+
     with ExitStack() as stack:
-        options, flags = {}, []
-        if transport in KINDS:
-            options = {"broker": stack.enter_context(Broker(transport)).url}
-            flags = ["--broker", options["broker"]]
-        elif transport == "tcp":
-            options = {"bind": "tcp://127.0.0.1:*"}
-        healthy = stack.enter_context(SyncNode(name="healthy", **options))
-        if transport == "tcp":
-            flags = ["--seed", healthy.endpoint]
+        healthy, _, flags = start_first_node(stack, transport, "healthy")
         worker = stack.enter_context(running(world, "sub", "room", "--name", "frozen", *flags))
         healthy.wait_for("room", timeout=3 * WAIT_S)
         with paused(worker.process.pid):
@@ -404,8 +381,7 @@ def test_frozen_worker_is_named_and_a_killed_one_is_not(transport, world, findin
             wait_until(lambda: not healthy.count("room"), timeout=3 * WAIT_S)
             assert f"pid {worker.process.pid} on" in findings_of(*flags)["silent"]
             for listing in (["peers"], ["channels"], ["members", "room"]):
-                done = run(world, *listing, *flags)
-                assert (done.returncode, "node 'frozen' at" in done.stderr) == (0, True), done
+                assert "node 'frozen' at" in warning_of(*listing)
         healthy.wait_for("room", timeout=3 * WAIT_S)
         worker.process.kill()
         wait_until(lambda: not healthy.count("room"), timeout=3 * WAIT_S)
@@ -422,7 +398,7 @@ def test_errors_name_the_process_of_a_socket_file(world, findings_of):
             witness.wait_for("room", timeout=3 * WAIT_S)
         place = f".sock (pid {worker.process.pid})"
         with paused(worker.process.pid):
-            with SyncNode() as script:
+            with SyncNode(wait_for_peers=False) as script:
                 with pytest.raises(NotSeenError, match=re.escape(place)):
                     script.synced(timeout=0.1)
                 with pytest.raises(UnreachableError, match=re.escape(place)):

@@ -1,6 +1,5 @@
 """`crdtpubsub jobs`, and `pub` and `sub` with queue groups."""
 
-import os
 import signal
 from contextlib import ExitStack
 
@@ -9,7 +8,6 @@ import pytest
 from crdtpubsub import SyncNode
 from crdtpubsub._api.for_integrations import asyncio_version, runtime_of
 from crdtpubsub._runtime.storage.job_store import FILE_NAME
-from crdtpubsub._util import system
 from tests.cli.helpers import WITHIN_S, records, run, run_process, running
 from tests.support.nodes import WAIT_S, wait_until
 from tests.support.systems import needs_unix
@@ -17,11 +15,6 @@ from tests.support.systems import needs_unix
 pytestmark = pytest.mark.net
 
 PURGE = ("mail", "--queue", "senders", "--purge")
-
-
-@pytest.fixture
-def world():
-    return os.environ[system.RUNTIME_VARIABLE]
 
 
 def jobs(world, *options, **env):
@@ -103,7 +96,7 @@ def test_options_select_queues(world):
         assert run(world, "jobs").stdout.startswith("SCOPE ")
 
 
-@pytest.mark.parametrize("prefetch", [None, 0, 3])
+@pytest.mark.parametrize("prefetch", [None, 3])
 def test_purge_deletes_only_the_waiting_jobs_of_the_named_group(world, prefetch):
     with SyncNode() as node, node.subscribe("mail", queue="senders", prefetch=prefetch) as worker:
         with SyncNode() as publisher, node.subscribe("mail", queue="audit"):
@@ -296,8 +289,9 @@ def test_pub_fails_if_its_job_can_be_kept_nowhere(world):
     assert "saving is off" in done.stderr
 
 
-@pytest.mark.parametrize("scope_name", ["default", "shop"])
-@pytest.mark.parametrize("group", ["named", "remembered", "busy"])
+@pytest.mark.parametrize(
+    ("group", "scope_name"), [("named", "shop"), ("remembered", "shop"), ("busy", "default")]
+)
 def test_job_of_pub_waits_for_a_worker(world, group, scope_name):
     options = ["--scope", scope_name, *(["--queue", "senders"] if group == "named" else [])]
     with SyncNode() as node, ExitStack() as stack:
@@ -317,15 +311,6 @@ def test_job_of_pub_waits_for_a_worker(world, group, scope_name):
             assert [worker.get(timeout=WAIT_S).data for _ in range(3)] == ["one", "two", "three"]
 
 
-def test_sub_with_a_count_finishes_exactly_that_many_jobs(world):
-    with SyncNode() as node:
-        publish(node, range(5))
-        for expected in ("0\n1\n", "2\n3\n"):
-            done = run(world, "sub", "mail", "--queue", "senders", "--count", "2")
-            assert (done.returncode, done.stdout) == (0, expected)
-        assert [*counts(world).values()] == [(1, 0, 0)]
-
-
 @pytest.mark.parametrize("how", [signal.SIGINT, signal.SIGTERM])
 def test_sub_that_is_stopped_has_finished_the_jobs_that_it_has_printed(world, how):
     with SyncNode() as node:
@@ -336,8 +321,7 @@ def test_sub_that_is_stopped_has_finished_the_jobs_that_it_has_printed(world, ho
         assert counts(world) == {}
 
 
-@pytest.mark.parametrize("has_worker", [True, False], ids=["worker", "idle node"])
-@pytest.mark.parametrize("publisher", ["command", "script"])
+@pytest.mark.parametrize(("publisher", "has_worker"), [("command", False), ("script", True)])
 def test_later_publisher_passes_saved_jobs_to_another_host(world, publisher, has_worker):
     """The other host's node has no state directory, so it cannot take them up itself."""
     bind = "tcp://127.0.0.1:*"

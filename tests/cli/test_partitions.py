@@ -32,6 +32,19 @@ def test_nodes_that_miss_the_same_peers_form_a_group():
     ]
 
 
+@pytest.mark.parametrize(
+    ("unanswered_of_b", "unanswered_of_c", "words"),
+    [
+        ("", "", "b (b) and c (c) cannot reach each other"),
+        ("c", "", "c (c) cannot connect to b (b); the reverse works"),
+        ("", "b", "b (b) cannot connect to c (c); the reverse works"),
+    ],
+)
+def test_pair_without_a_link_is_named_with_its_direction(unanswered_of_b, unanswered_of_c, words):
+    b, c = report("b", "a", unanswered_of_b), report("c", "a", unanswered_of_c)
+    assert described(report("a", "bc"), b, c) == [words]
+
+
 @pytest.mark.parametrize("gauge", ["closing", "observer", "age_us"])
 def test_closing_and_starting_nodes_and_commands_are_ignored(gauge):
     assert described(report("a", ""), report("b", "", **{gauge: 1})) == []
@@ -97,15 +110,18 @@ async def three_hosts():
 
 @pytest.mark.slow
 @pytest.mark.net
+@pytest.mark.root
 @pytest.mark.parametrize(
     ("blocked", "finding", "words"),
     [
-        ("ac ca bc cb", "partition", "[a, b] and c cannot reach each other"),
-        ("bc cb", "partition", "b and c cannot reach each other"),
         ("cb", "one_way", "c cannot connect to b; the reverse works"),
+        pytest.param(
+            "ac ca bc cb", "partition", "[a, b] and c cannot reach each other",
+            marks=pytest.mark.nightly,
+        ),
     ],
-    ids=["partition", "pair", "one way"],
-)
+    ids=["one way", "partition"],
+)  # fmt: skip
 @async_test
 async def test_doctor_and_top_name_a_firewall_between_hosts(blocked, finding, words):
     async with three_hosts() as hosts:
@@ -132,8 +148,9 @@ def without_ids(words):
     return re.sub(r" \(\w{8}\)", "", words)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.net
+@pytest.mark.root
 @async_test
 async def test_doctor_is_quiet_through_a_rolling_restart():
     async with three_hosts() as hosts:

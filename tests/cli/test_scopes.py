@@ -1,27 +1,15 @@
 """`--scope` selects a scope in every command that takes or lists channels, sharded or not."""
 
-import os
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from crdtpubsub import SyncNode
-from crdtpubsub._util import system
-from tests.cli.helpers import WITHIN_S, records, run, running
-from tests.support.systems import short_directory
+from tests.cli.helpers import WITHIN_S, records, run, running, subscriber
 
 pytestmark = pytest.mark.net
 
 GAMES = ("--scope", "games", "--timeout", str(WITHIN_S))
-
-
-@pytest.fixture
-def world(monkeypatch):
-    with short_directory() as path:
-        for name in [name for name in os.environ if name.startswith("CRDTPUBSUB_")]:
-            monkeypatch.delenv(name)
-        monkeypatch.setenv(system.RUNTIME_VARIABLE, path)
-        yield path
 
 
 @pytest.fixture(params=[False, True], ids=["full", "sharded"])
@@ -54,8 +42,7 @@ def test_watch_follows_the_scope(world, ann, what):
 
 
 def test_messages_and_requests_stay_in_the_scope(world, ann):
-    with running(world, "sub", "room", "--unlisted", *GAMES) as sub:
-        assert " is in room" in sub.word()
+    with subscriber(world, "room", "--unlisted", *GAMES) as sub:
         done = run(world, "pub", "room", "hello", *GAMES)
         assert (done.stdout, done.stderr) == ("room: delivered to 2 clients\n", "")
         assert ann.get(timeout=WITHIN_S).data == sub.line() == "hello"
@@ -66,13 +53,8 @@ def test_messages_and_requests_stay_in_the_scope(world, ann):
         assert run(world, "request", "room", "ping", *GAMES).stdout == "pong\n"
 
 
-def test_misspelt_scope_is_named_beside_those_that_exist(world, ann):
-    done = run(world, "members", "room", "--scope", "game", *GAMES[2:])
-    assert (
-        "no other node has opened the scope 'game'; they have 'default', 'games'\n" in done.stderr
-    )
-
-
-@pytest.mark.parametrize("command", ["members", "channels"])
-def test_empty_list_names_the_other_scopes(command, world, ann):
-    assert "for 'games', add --scope" in run(world, command, "hall", *GAMES[2:]).stderr
+def test_misspelt_scope_and_empty_list_name_the_other_scopes(world, ann):
+    said = run(world, "members", "room", "--scope", "game", *GAMES[2:]).stderr
+    assert "no other node has opened the scope 'game'; they have 'default', 'games'\n" in said
+    for command in ("members", "channels"):
+        assert "for 'games', add --scope" in run(world, command, "hall", *GAMES[2:]).stderr

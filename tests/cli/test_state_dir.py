@@ -1,21 +1,14 @@
 """`CRDTPUBSUB_STATE_DIR`: of the commands, only `node` saves lasting channels there."""
 
-import os
 import signal
 
 import pytest
 
 from crdtpubsub import SyncNode
 from crdtpubsub._runtime.storage.database import FILE_NAME
-from crdtpubsub._util import system
 from tests.cli.helpers import WITHIN_S, records, run, run_process, running
 
 pytestmark = pytest.mark.net
-
-
-@pytest.fixture
-def world():
-    return os.environ[system.RUNTIME_VARIABLE]
 
 
 @pytest.mark.slow
@@ -48,24 +41,14 @@ def test_node_without_a_directory_warns_of_the_last_copy(world):
     assert "CRDTPUBSUB_STATE_DIR" in errors
 
 
-@pytest.mark.parametrize(
-    "command",
-    [
-        "channels",
-        "peers",
-        "members room",
-        "pub room hello",
-        pytest.param("doctor", marks=pytest.mark.slow),
-        pytest.param("top --count 1", marks=pytest.mark.slow),
-    ],
-)
-def test_other_command_creates_nothing(command, world, tmp_path):
-    state = tmp_path / "state"
+@pytest.mark.slow
+def test_other_commands_create_nothing(world, tmp_path):
+    state, top = tmp_path / "state", "top --count 1 --every 0.1"
     with SyncNode() as node, node.subscribe("room"):
         node.add_channel("chess", outlives_node=True)
-        done = run(world, *command.split(), CRDTPUBSUB_STATE_DIR=str(state))
-    assert done.returncode == 0, done
-    assert not state.exists()
+        for command in ("channels", "peers", "members room", "pub room hello", "doctor", top):
+            done = run(world, *command.split(), CRDTPUBSUB_STATE_DIR=str(state))
+            assert (done.returncode, state.exists()) == (0, False), done
 
 
 def test_node_names_a_damaged_file_and_leaves_it_alone(world, tmp_path):

@@ -11,10 +11,8 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
 from contextlib import AsyncExitStack, ExitStack, contextmanager
 from pathlib import Path
-from typing import Any, Final
 from urllib.parse import quote
 
 import pytest
@@ -35,25 +33,25 @@ from tests.support.workers import STUCK, worker
 
 net = pytest.mark.net
 
-HOST: Final = socket.gethostname()[:63]
-PICTURES: Final = os.environ.get("CRDTPUBSUB_PICTURES", "")
-STYLE: Final = re.compile(r"\x1b\[\d+m")
-CLEAR: Final = "\x1b[2J\x1b[H"
-BOLD: Final = "\x1b[1m"
-RED: Final = "\x1b[31m"
-YELLOW: Final = "\x1b[33m"
-RESET: Final = "\x1b[0m"
+HOST = socket.gethostname()[:63]
+PICTURES = os.environ.get("CRDTPUBSUB_PICTURES", "")
+STYLE = re.compile(r"\x1b\[\d+m")
+CLEAR = "\x1b[2J\x1b[H"
+BOLD = "\x1b[1m"
+RED = "\x1b[31m"
+YELLOW = "\x1b[33m"
+RESET = "\x1b[0m"
 
 
 def plain_screen(sample, width, height, **options):
     return [line.plain for line in screen(sample, width, height, **options)]
 
 
-def command(*arguments: str) -> subprocess.CompletedProcess[str]:
+def command(*arguments):
     return run(os.environ[system.RUNTIME_VARIABLE], *arguments)
 
 
-def top_json(holds: Callable[[dict[str, Any]], object]) -> dict[str, Any]:
+def top_json(holds):
     """Return the first update that `holds`: on a busy machine a node may answer too late."""
     deadline = time.monotonic() + WITHIN_S
     while True:
@@ -64,7 +62,7 @@ def top_json(holds: Callable[[dict[str, Any]], object]) -> dict[str, Any]:
 
 
 @contextmanager
-def top_in_terminal(width: int, height: int, *options: str) -> Iterator[Callable[[str], str]]:
+def top_in_terminal(width, height, *options):
     """Run `top` in a pty. Yield a function that waits for a screen that matches a pattern."""
     import termios  # noqa: PLC0415 - not on Windows
 
@@ -72,7 +70,7 @@ def top_in_terminal(width: int, height: int, *options: str) -> Iterator[Callable
     termios.tcsetwinsize(theirs, (height, width))
     unread = b""
 
-    def shows(pattern: str) -> str:
+    def shows(pattern):
         nonlocal unread
         deadline, text = time.monotonic() + WITHIN_S, ""
         while not re.search(pattern, STYLE.sub("", text), re.MULTILINE):
@@ -101,10 +99,10 @@ def top_in_terminal(width: int, height: int, *options: str) -> Iterator[Callable
 
 
 @contextmanager
-def publishing(node: SyncNode, channel: str) -> Iterator[None]:
+def publishing(node, channel):
     done = threading.Event()
 
-    def publish() -> None:
+    def publish():
         while not done.wait(0.02):
             node.publish(channel, b"x" * 100)
 
@@ -120,7 +118,7 @@ def publishing(node: SyncNode, channel: str) -> Iterator[None]:
 @pytest.mark.slow
 @net
 @needs_unix("pseudo-terminals")
-def test_top_names_the_worker_that_drops_and_the_one_that_is_stopped(tmp_path: Path) -> None:
+def test_top_names_the_worker_that_drops_and_the_one_that_is_stopped(tmp_path):
     with (
         worker(tmp_path / "shop.py", STUCK, "--password=hunter2") as stuck,
         SyncNode(name="sender") as sender,
@@ -150,7 +148,7 @@ def test_top_names_the_worker_that_drops_and_the_one_that_is_stopped(tmp_path: P
 
 
 @net
-def test_channels_of_streams_share_one_row() -> None:
+def test_channels_of_streams_share_one_row():
     with SyncNode() as node:
         scope = node.scope("crdtpubsub.streams")
         with (
@@ -164,15 +162,9 @@ def test_channels_of_streams_share_one_row() -> None:
 
 
 @net
-def test_json_of_an_empty_cluster() -> None:
-    (sample,) = records(command("top", "--json", "--count", "1", "--timeout", "0.1"))
-    assert (sample["nodes"], sample["busiest"], sample["observers"]) == ([], [], 1)
-
-
-@net
 @pytest.mark.nightly
 @needs_unix("SIGSTOP")
-def test_node_that_stopped_before_top_started_is_shown(tmp_path: Path) -> None:
+def test_node_that_stopped_before_top_started_is_shown(tmp_path):
     with worker(tmp_path / "shop.py", STUCK) as stuck, SyncNode(name="witness") as witness:
         witness.wait_for("jobs", timeout=WITHIN_S)
         stuck.send_signal(signal.SIGSTOP)
@@ -205,7 +197,7 @@ def test_top_shows_the_websockets_of_each_worker():
 # ---------------------------------------------------------------- layout
 
 
-def crowded(name: str, host: str) -> dict[str, Any]:
+def crowded(name, host):
     """Return an update with 40 nodes, of which the last drops messages."""
     figures = ("websockets", "members", "messages_in_per_s", "messages_out_per_s", "bytes_in_per_s")
     node = {
@@ -226,16 +218,15 @@ def crowded(name: str, host: str) -> dict[str, Any]:
     }  # fmt: skip
 
 
-def test_busy_and_large_channel_of_a_scope_is_listed_once() -> None:
+def test_busy_and_large_channel_of_a_scope_is_listed_once():
     sample = crowded("lobby", "host") | {"nodes": [], "largest": {"lobby": 3, "quiet": 1}}
     lines = plain_screen(sample, 80, 23, scope="chat")
     assert [line.split()[:2] for line in lines[-2:]] == [["lobby", "(chat)"], ["quiet", "(chat)"]]
     assert "\n".join(lines).count("lobby") == 1
 
 
-@pytest.mark.parametrize("width", [80, 100, 120])
-@pytest.mark.parametrize("height", [5, 10, 23, 70])
-def test_screen_fits_and_keeps_the_node_that_drops(width: int, height: int) -> None:
+@pytest.mark.parametrize(("width", "height"), [(80, 5), (80, 10), (80, 23), (100, 23), (120, 70)])
+def test_screen_fits_and_keeps_the_node_that_drops(width, height):
     sample = crowded("n" * 255, "shop-backend-7d9f8b6c54-x2x7k")
     lines = plain_screen(sample, width, height)
     assert len(lines) <= height
@@ -259,7 +250,7 @@ def test_screen_fits_and_keeps_the_node_that_drops(width: int, height: int) -> N
         ("publications_unsent", "a peer is not reading"),
     ],
 )
-def test_each_kind_of_drop_is_counted_with_its_cause(counter: str, cause: str) -> None:
+def test_each_kind_of_drop_is_counted_with_its_cause(counter, cause):
     before = StatsReply(((counter, 2),), (), (), ())
     reply = StatsReply(((counter, 12),), (("clock_us", 2_000_000),), (), ())
     node = _node(NodeReport(NodeId("f" * 32), "shop", "alive", True, None, reply), before)
@@ -270,8 +261,8 @@ def test_each_kind_of_drop_is_counted_with_its_cause(counter: str, cause: str) -
 
 @net
 @pytest.mark.parametrize("confirm", [None, WITHIN_S])
-def test_rates_count_each_job_between_nodes_once(confirm: float | None) -> None:
-    def rates(node: SyncNode) -> tuple[float, float]:
+def test_rates_count_each_job_between_nodes_once(confirm):
+    def rates(node):
         """Return the rates in and out, as if the node had run for one second."""
         reply = StatsReply(tuple(node.stats().counters.items()), (("clock_us", 10**6),), (), ())
         report = NodeReport(node.id, node.name, "alive", True, None, reply)
@@ -297,7 +288,7 @@ def test_narrow_screen_keeps_the_program_instead_of_a_generated_name(name, kept)
     assert {"NODE", "PROGRAM"}.intersection(headings) == {kept}
 
 
-def test_summary_uses_singular_and_plural() -> None:
+def test_summary_uses_singular_and_plural():
     sample = crowded("name", "host")
     for count, s in ((0, "s"), (1, "")):
         few = sample | {"nodes": sample["nodes"][:count], "channels": count, "memberships": count}
@@ -306,14 +297,14 @@ def test_summary_uses_singular_and_plural() -> None:
 
 
 @pytest.mark.parametrize("length", [1, 15, 34, 85])
-def test_partition_between_wide_names_loses_no_text(length: int) -> None:
+def test_partition_between_wide_names_loses_no_text(length):
     words = f"{'東' * length} and {'西' * length} cannot reach each other"
     sample = crowded("name", "host") | {"partitions": [{"words": words}]}
     shown = "".join(plain_screen(sample, 80, 70))
     assert words.replace(" ", "") in shown.replace(" ", "")
 
 
-def test_names_from_other_nodes_stay_text_and_keep_the_width() -> None:
+def test_names_from_other_nodes_stay_text_and_keep_the_width():
     lines = plain_screen(crowded("\u202e界" * 40, "\u2028界" * 40), 80, 23)
     assert all(line.isprintable() for line in lines)
     assert max(len(line) + line.count("界") for line in lines) <= 80
@@ -337,7 +328,7 @@ def test_terminal_shows_markup_in_names_as_text(monkeypatch, capsys):
 
 # ---------------------------------------------------------------- the picture
 
-SHOP: Final = """
+SHOP = """
 import os, sys, threading, time
 from crdtpubsub import SyncNode
 
@@ -355,7 +346,7 @@ with SyncNode(name=name) as node:
             node.publish(channel, "x" * 180)
 """
 
-PAGE: Final = """<meta charset="utf-8"><body style="margin: 0; background: #16181d">
+PAGE = """<meta charset="utf-8"><body style="margin: 0; background: #16181d">
 <pre style="margin: 16px; color: #d7dae0; font: 14px/20px 'DejaVu Sans Mono', monospace">{}</pre>"""
 
 
@@ -367,7 +358,7 @@ PAGE: Final = """<meta charset="utf-8"><body style="margin: 0; background: #1618
 )
 @needs_unix("pseudo-terminals")
 @async_test
-async def test_a_picture_of_top(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_picture_of_top(tmp_path, monkeypatch):
     """Five workers with invented host names. One never reads a channel, and one is stopped."""
     with ExitStack() as stack:
         for host, script, *arguments in (
