@@ -64,8 +64,8 @@ async def work(
                     pipe.send(election.is_leader)
                 elif command == "roles":
                     pipe.send([member.meta[0] for member in scope.members("election:cron")])
-                elif command in ("drain", "close"):
-                    await getattr(node, command)()
+                elif command == "drain":
+                    await node.drain()
                     pipe.send(None)
                 else:
                     leader = election.leader

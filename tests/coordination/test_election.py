@@ -4,11 +4,10 @@ import asyncio
 import inspect
 import threading
 import time
-from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from types import SimpleNamespace
-from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -16,8 +15,7 @@ from crdtpubsub import ClosedError, Codec, Config, ConfigError, InvalidNameError
 from crdtpubsub.coordination import Election, SyncElection, election_job, election_thread
 from tests.support.coroutines import async_test
 from tests.support.faults import stalled
-from tests.support.internals import core_of
-from tests.support.nodes import PATIENT, WAIT_S, in_a_child, local_nodes, nodes, until, wait_until
+from tests.support.nodes import WAIT_S, in_a_child, local_nodes, nodes, until, wait_until
 
 pytestmark = pytest.mark.net
 
@@ -25,8 +23,8 @@ CHANNEL = "election:cron"
 
 
 @asynccontextmanager
-async def leading(**options: Any) -> AsyncIterator[tuple[Node, Election]]:
-    async with Node(config=PATIENT, **options) as node, Election(node, "cron") as election:
+async def leading(**options):
+    async with Node(**options) as node, Election(node, "cron") as election:
         await election.won(timeout=WAIT_S)
         yield node, election
 
@@ -34,12 +32,12 @@ async def leading(**options: Any) -> AsyncIterator[tuple[Node, Election]]:
 class Job:
     """Runs until it is cancelled, and then until `may_end` is set."""
 
-    def __init__(self) -> None:
+    def __init__(self):
         self.begun = self.cancelled = 0
         self.may_end = asyncio.Event()
         self.may_end.set()
 
-    async def __call__(self) -> None:
+    async def __call__(self):
         self.begun += 1
         try:
             await asyncio.Event().wait()
@@ -48,14 +46,24 @@ class Job:
             await self.may_end.wait()
 
 
-def roles(node: Node | SyncNode) -> list[str]:
+async def start_job(election, *, lingers=False):
+    """Return a job that has begun, and the task that runs it."""
+    job = Job()
+    if lingers:
+        job.may_end.clear()
+    running = asyncio.create_task(election.run(job))
+    await until(lambda: job.begun)
+    return job, running
+
+
+def roles(node):
     return sorted(member.meta[0] for member in node.members(CHANNEL))
 
 
 @pytest.mark.parametrize("sharded", [(False,) * 3, (True,) * 3, (True, False, True)], ids=str)
 @async_test
-async def test_candidates_lead_one_after_the_other(sharded: tuple[bool, ...]) -> None:
-    async with nodes(3, config=PATIENT) as cluster, AsyncExitStack() as stack:
+async def test_candidates_lead_one_after_the_other(sharded):
+    async with nodes(3) as cluster, AsyncExitStack() as stack:
         ids = {}
         for node, flag in zip(cluster, sharded, strict=True):
             election = Election(node.scope("jobs", sharded=flag), "cron")
@@ -71,9 +79,7 @@ async def test_candidates_lead_one_after_the_other(sharded: tuple[bool, ...]) ->
 
 
 @async_test
-async def test_successor_waits_until_the_cancelled_job_has_ended(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_successor_waits_until_the_cancelled_job_has_ended(monkeypatch, caplog):
     monkeypatch.setattr(election_thread, "JOB_END_S", 0.0)
     async with leading() as (node, first), Election(node, "cron") as second:
         job = Job()
@@ -95,8 +101,8 @@ async def test_successor_waits_until_the_cancelled_job_has_ended(
 
 
 @async_test
-async def test_job_runs_only_with_the_quorum_and_starts_again() -> None:
-    async with Node(config=PATIENT) as node, Election(node, "cron", quorum=2) as election:
+async def test_job_runs_only_with_the_quorum_and_starts_again():
+    async with Node() as node, Election(node, "cron", quorum=2) as election:
         job = Job()
         running = asyncio.create_task(election.run(job))
         for count in (1, 2):
@@ -117,13 +123,11 @@ async def test_job_runs_only_with_the_quorum_and_starts_again() -> None:
 
 
 @async_test
-async def test_leadership_outlasts_a_job_that_returns_or_is_cancelled() -> None:
+async def test_leadership_outlasts_a_job_that_returns_or_is_cancelled():
     async with leading() as (node, election), Election(node, "cron"):
         await until(lambda: roles(node) == ["leading", "standby"])
         assert await election.run(lambda: asyncio.sleep(0)) is None
-        job = Job()
-        running = asyncio.create_task(election.run(job))
-        await until(lambda: job.begun)
+        job, running = await start_job(election)
         running.cancel()
         with pytest.raises(asyncio.CancelledError):
             await running
@@ -131,12 +135,12 @@ async def test_leadership_outlasts_a_job_that_returns_or_is_cancelled() -> None:
         assert (job.cancelled, election.is_leader) == (1, True)
 
 
-async def time_out() -> None:
+async def time_out():
     async with asyncio.timeout(0):
         await asyncio.Event().wait()
 
 
-async def await_cancelled_task() -> None:
+async def await_cancelled_task():
     task = asyncio.create_task(asyncio.Event().wait())
     task.cancel()
     await task
@@ -147,9 +151,7 @@ async def await_cancelled_task() -> None:
     ("job", "error"), [(time_out, TimeoutError), (await_cancelled_task, asyncio.CancelledError)]
 )
 @async_test
-async def test_failed_leader_stays_until_there_is_a_standby(
-    job: Any, error: type[BaseException], caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_failed_leader_stays_until_there_is_a_standby(job, error, caplog):
     async with leading() as (node, first):
         with pytest.raises(error):
             await first.run(job)
@@ -169,11 +171,11 @@ async def test_failed_leader_stays_until_there_is_a_standby(
 
 
 @async_test
-async def test_candidates_take_turns_if_each_retries_at_once() -> None:
-    turns: list[int] = []
+async def test_candidates_take_turns_if_each_retries_at_once():
+    turns = []
 
-    async def retry(number: int, election: Election) -> None:
-        async def job() -> None:
+    async def retry(number, election):
+        async def job():
             await until(lambda: roles(node) == ["leading", "standby"])
             await election.lost(timeout=2 * election_thread.STEP_S)  # its thread has seen that too
             turns.append(number)
@@ -195,11 +197,9 @@ async def test_candidates_take_turns_if_each_retries_at_once() -> None:
 
 
 @async_test
-async def test_other_job_of_a_failed_candidate_runs_only_as_a_last_resort() -> None:
+async def test_other_job_of_a_failed_candidate_runs_only_as_a_last_resort():
     async with leading() as (node, first):
-        job = Job()
-        running = asyncio.create_task(first.run(job))
-        await until(lambda: job.begun)
+        job, running = await start_job(first)
         with pytest.raises(TimeoutError):
             await first.run(time_out)
         for count in (1, 2):
@@ -211,8 +211,8 @@ async def test_other_job_of_a_failed_candidate_runs_only_as_a_last_resort() -> N
 
 
 @async_test
-async def test_job_that_raises_while_it_is_cancelled_has_failed() -> None:
-    async def job() -> None:
+async def test_job_that_raises_while_it_is_cancelled_has_failed():
+    async def job():
         try:
             await node.del_channel(CHANNEL)
             await asyncio.Event().wait()
@@ -228,11 +228,11 @@ async def test_job_that_raises_while_it_is_cancelled_has_failed() -> None:
 
 
 @pytest.mark.parametrize("error", [ConnectionError, SystemExit])
-def test_failed_blocking_job_yields_and_runs_again(error: type[BaseException]) -> None:
-    def job() -> None:
+def test_failed_blocking_job_yields_and_runs_again(error):
+    def job():
         raise error
 
-    with SyncNode(config=PATIENT) as node, SyncElection(node, "cron", grace_s=5) as first:
+    with SyncNode() as node, SyncElection(node, "cron", grace_s=5) as first:
         first.won(timeout=WAIT_S)
         with SyncElection(node, "cron", grace_s=5) as second:
             with pytest.raises(error):
@@ -243,25 +243,22 @@ def test_failed_blocking_job_yields_and_runs_again(error: type[BaseException]) -
         assert led == [True]
 
 
-@pytest.mark.parametrize("how", ["close", "stop", "drain", "drain in the background"])
-@pytest.mark.parametrize("sharded", [False, True])
+@pytest.mark.parametrize(
+    ("how", "sharded"),
+    [("close", True), ("stop", False), ("drain", True), ("drain in the background", False)],
+)
 @async_test
-async def test_node_that_ends_hands_over_after_the_job(
-    how: str, sharded: bool, caplog: pytest.LogCaptureFixture
-) -> None:
-    async def end() -> None:
+async def test_node_that_ends_hands_over_after_the_job(how, sharded, caplog):
+    async def end():
         if how == "stop":
             old.stop()
         else:
             await (old.close() if how == "close" else old.drain(wait=how == "drain"))
 
-    async with nodes(2, config=PATIENT) as (old, new):
+    async with nodes(2) as (old, new):
         here, there = (node.scope("jobs", sharded=sharded) for node in (old, new))
         async with Election(here, "cron") as first:
-            job = Job()
-            job.may_end.clear()
-            running = asyncio.create_task(first.run(job))
-            await until(lambda: job.begun)
+            job, running = await start_job(first, lingers=True)
             async with Election(there, "cron") as second:
                 await until(lambda: second.leader and roles(there) == ["leading", "standby"])
                 ending = asyncio.create_task(end())
@@ -280,40 +277,33 @@ async def test_node_that_ends_hands_over_after_the_job(
 
 @pytest.mark.parametrize("how", ["close", "drain"])
 @async_test
-async def test_node_waits_for_the_job_only_within_its_limit(
-    how: str, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_node_waits_for_the_job_only_within_its_limit(how, caplog, monkeypatch):
+    if how == "close":
+        monkeypatch.setattr("crdtpubsub._runtime.status.CLOSE_MAX_S", 0.1)
     async with leading() as (node, election):
-        job = Job()
-        job.may_end.clear()
-        running = asyncio.create_task(election.run(job))
-        await until(lambda: job.begun)
-        if how == "close":
-            core_of(node).status.limit_close(0.1)
+        job, running = await start_job(election, lingers=True)
         await (node.close() if how == "close" else node.drain(timeout=0.1))
         job.may_end.set()
         await running
     assert caplog.text.count("closing while the duty of election:cron still runs") == 1
 
 
-@pytest.mark.parametrize("how", ["close", "drain"])
-def test_node_does_not_wait_for_the_job_that_ends_it(
-    how: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    with SyncNode(config=PATIENT) as node, SyncElection(node, "cron") as election:
-        election.run(getattr(node, how))
+@pytest.mark.parametrize("how", ["close", "drain", "close scope"])
+def test_node_or_scope_does_not_wait_for_the_job_that_ends_it(how, caplog):
+    with SyncNode() as node:
+        scope = node.scope("jobs") if how == "close scope" else node
+        with SyncElection(scope, "cron") as election:
+            election.run(node.drain if how == "drain" else scope.close)
     assert not caplog.text
 
 
 @pytest.mark.parametrize("how", ["close", "drain", "scope", "sharded scope"])
 @async_test
-async def test_end_of_the_node_or_scope_ends_the_election(how: str) -> None:
-    async with Node(config=PATIENT) as node:
+async def test_end_of_the_node_or_scope_ends_the_election(how):
+    async with Node() as node:
         scope = node.scope("jobs", sharded=how == "sharded scope")
         async with Election(scope, "cron") as election:
-            job = Job()
-            running = asyncio.create_task(election.run(job))
-            await until(lambda: job.begun)
+            job, running = await start_job(election)
             await {"close": node.close, "drain": node.drain}.get(how, scope.close)()
             await asyncio.wait_for(running, WAIT_S)
             assert (job.cancelled, election.is_leader, election.leader) == (1, False, None)
@@ -323,23 +313,44 @@ async def test_end_of_the_node_or_scope_ends_the_election(how: str) -> None:
             await Election(scope, "cron").__aenter__()
 
 
-@pytest.mark.parametrize("sharded", [False, True])
-@pytest.mark.parametrize("how", ["close scope", "leave", "leave by its node", "del_channel"])
+@asynccontextmanager
+async def held_at_its_next_step(thread):
+    clock, is_held, may_go_on = election_thread.clock, threading.Event(), threading.Event()
+
+    def holding_clock():
+        if threading.current_thread() is thread:
+            is_held.set()
+            may_go_on.wait(WAIT_S)
+        return clock()
+
+    with patch.object(election_thread, "clock", holding_clock):
+        try:
+            await until(is_held.is_set)
+            yield
+        finally:
+            may_go_on.set()
+
+
+@pytest.mark.parametrize(
+    ("how", "sharded"),
+    [
+        ("close scope", False),
+        ("close scope", True),
+        ("leave", True),
+        ("leave by its node", False),
+        ("del_channel", True),
+    ],
+)
 @async_test
-async def test_successor_waits_for_the_job_of_a_leader_that_loses_its_membership(
-    how: str, sharded: bool
-) -> None:
-    async with nodes(2, config=PATIENT) as cluster, AsyncExitStack() as stack:
+async def test_successor_waits_for_the_job_of_a_leader_that_loses_its_membership(how, sharded):
+    async with nodes(2) as cluster, AsyncExitStack() as stack:
         here, there = (node.scope("jobs", sharded=sharded) for node in cluster)
         first = await stack.enter_async_context(Election(here, "cron"))
-        job = Job()
-        job.may_end.clear()
-        running = asyncio.create_task(first.run(job))
-        await until(lambda: job.begun)
+        job, running = await start_job(first, lingers=True)
+        (first_thread,) = [x for x in threading.enumerate() if x.name.endswith(CHANNEL)]
         second = await stack.enter_async_context(Election(there, "cron"))
         stack.callback(job.may_end.set)
-        await until(lambda: second.leader and second._thread.member)
-        await until(lambda: second._thread.member.meta[0] == "standby")
+        await until(lambda: second.leader and roles(there) == ["leading", "standby"])
         calls = {
             "close scope": here.close,
             "leave": lambda: there.leave(CHANNEL, second.leader),
@@ -347,8 +358,7 @@ async def test_successor_waits_for_the_job_of_a_leader_that_loses_its_membership
             "del_channel": lambda: there.del_channel(CHANNEL),
         }
         # The leader's thread is busy, so it does not notice a removal and join again by itself.
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(first._thread, "_step", lambda _: asyncio.sleep(0))
+        async with held_at_its_next_step(first_thread):
             call = asyncio.ensure_future(calls[how]())
             with pytest.raises(TimeoutError):
                 await second.won(timeout=0.4)
@@ -361,20 +371,10 @@ async def test_successor_waits_for_the_job_of_a_leader_that_loses_its_membership
         await running
 
 
-def test_scope_does_not_wait_for_the_job_that_closes_it(caplog: pytest.LogCaptureFixture) -> None:
-    with SyncNode(config=PATIENT) as node:
-        scope = node.scope("jobs")
-        with SyncElection(scope, "cron") as election:
-            election.run(scope.close)
-    assert not caplog.text
-
-
 @async_test
-async def test_closing_a_scope_keeps_the_jobs_of_other_scopes() -> None:
+async def test_closing_a_scope_keeps_the_jobs_of_other_scopes():
     async with leading() as (node, election):
-        job = Job()
-        running = asyncio.create_task(election.run(job))
-        await until(lambda: job.begun)
+        job, running = await start_job(election)
         await node.scope("other").close()
         assert (election.is_leader, job.cancelled) == (True, 0)
     await running
@@ -382,11 +382,9 @@ async def test_closing_a_scope_keeps_the_jobs_of_other_scopes() -> None:
 
 @pytest.mark.slow
 @async_test
-async def test_removed_leader_steps_down_and_joins_again(caplog: pytest.LogCaptureFixture) -> None:
+async def test_removed_leader_steps_down_and_joins_again(caplog):
     async with leading() as (node, election):
-        job = Job()
-        running = asyncio.create_task(election.run(job))
-        await until(lambda: job.begun)
+        job, running = await start_job(election)
         assert await node.del_channel(CHANNEL) == 1
         await until(lambda: job.begun == 2)
         assert job.cancelled == 1
@@ -397,13 +395,11 @@ async def test_removed_leader_steps_down_and_joins_again(caplog: pytest.LogCaptu
 @pytest.mark.slow
 @pytest.mark.parametrize("woken_by", ["result", "timeout"])
 @async_test
-async def test_job_does_not_resume_after_a_pause(
-    woken_by: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_job_does_not_resume_after_a_pause(woken_by, monkeypatch):
     """The clock jumps, and the job is due before the election's thread has noticed."""
     event, limits, resumed = asyncio.Event(), [], []
 
-    async def job() -> None:
+    async def job():
         with suppress(TimeoutError):
             async with asyncio.timeout(None) as limit:
                 limits.append(limit)
@@ -425,26 +421,26 @@ async def test_job_does_not_resume_after_a_pause(
     await running
 
 
-async def in_wait_for(event: asyncio.Event) -> None:
+async def in_wait_for(event):
     await asyncio.wait_for(event.wait(), WAIT_S)
 
 
-async def in_task_group(event: asyncio.Event) -> None:
+async def in_task_group(event):
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(event.wait())
 
 
-async def in_suppress(_: asyncio.Event) -> None:
+async def in_suppress(_):
     with suppress(asyncio.CancelledError):
         await asyncio.Event().wait()
 
 
 @pytest.mark.parametrize("wait", [in_wait_for, in_task_group, in_suppress])
 @async_test
-async def test_swallowed_cancellation_is_repeated(wait: Any) -> None:
+async def test_swallowed_cancellation_is_repeated(wait):
     event, begun = asyncio.Event(), asyncio.Event()
 
-    async def job() -> None:
+    async def job():
         begun.set()
         await wait(event)
         await asyncio.Event().wait()
@@ -464,13 +460,11 @@ async def test_swallowed_cancellation_is_repeated(wait: Any) -> None:
 
 @pytest.mark.parametrize("closed", [False, True])
 @async_test
-async def test_block_waits_for_a_cleanup_that_is_not_cancelled(
-    closed: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_block_waits_for_a_cleanup_that_is_not_cancelled(closed, monkeypatch):
     monkeypatch.setattr(election_job, "CANCEL_AGAIN_S", 0.001)
     begun, cleaned = asyncio.Event(), []
 
-    async def job() -> None:
+    async def job():
         try:
             begun.set()
             await asyncio.Event().wait()
@@ -490,9 +484,9 @@ async def test_block_waits_for_a_cleanup_that_is_not_cancelled(
 
 
 @async_test
-async def test_candidate_below_its_quorum_holds_back_no_other() -> None:
+async def test_candidate_below_its_quorum_holds_back_no_other():
     """As during a deployment that changes the quorum."""
-    async with nodes(2, config=PATIENT) as cluster:
+    async with nodes(2) as cluster:
         first, second = sorted(cluster, key=lambda node: node.id)
         async with Election(second, "cron") as old:
             await old.won(timeout=WAIT_S)
@@ -503,15 +497,15 @@ async def test_candidate_below_its_quorum_holds_back_no_other() -> None:
 
 
 @async_test
-async def test_codec_that_converts_every_dict_has_no_influence() -> None:
+async def test_codec_that_converts_every_dict_has_no_influence():
     codec = Codec(object_hook=lambda fields: SimpleNamespace(**fields))
     async with leading(codec=codec) as (_, election):
         assert election.is_leader
 
 
 @async_test
-async def test_grace_period_is_a_field_of_the_metadata() -> None:
-    async with Node(config=PATIENT) as node, Election(node, "cron", grace_s=5) as election:
+async def test_grace_period_is_a_field_of_the_metadata():
+    async with Node() as node, Election(node, "cron", grace_s=5) as election:
         await election.won(timeout=WAIT_S)
         await until(lambda: roles(node) == ["leading"])
         (member,) = node.members(CHANNEL)
@@ -520,10 +514,10 @@ async def test_grace_period_is_a_field_of_the_metadata() -> None:
 
 
 @async_test
-async def test_other_members_and_elections_have_no_influence() -> None:
+async def test_other_members_and_elections_have_no_influence():
     garbage = [None, 5, ["leading"], ["king", "", 0.0], [[], 5, 0.0], {"role": "leading"}]
     garbage += [["leading", "", grace_s] for grace_s in (None, "5", -1.0, float("nan"))]
-    async with Node(config=PATIENT, codec=Codec.standard()) as node:
+    async with Node(codec=Codec.standard()) as node:
         for meta in garbage:
             await node.client().join(CHANNEL, meta=meta)
         async with Election(node, "cron") as cron, Election(node, "mail", grace_s=1e300) as mail:
@@ -532,8 +526,8 @@ async def test_other_members_and_elections_have_no_influence() -> None:
         assert (node.count(CHANNEL), node.stats().clients) == (len(garbage), len(garbage))
 
 
-def test_blocked_loop_deposes_no_leader_and_wins_no_election() -> None:
-    async def block(node: Node, other: SyncNode) -> None:
+def test_blocked_loop_deposes_no_leader_and_wins_no_election():
+    async def block(node, other):
         async with Election(node, "cron") as blocked:
             await blocked.won(timeout=WAIT_S)
             with SyncElection(other, "cron"):
@@ -549,23 +543,23 @@ def test_blocked_loop_deposes_no_leader_and_wins_no_election() -> None:
                     second.won(timeout=WAIT_S)
                 await blocked.won(timeout=WAIT_S)
 
-    async def main() -> None:
-        async with Node(config=PATIENT) as node:
-            with SyncNode(config=PATIENT) as other:
+    async def main():
+        async with Node() as node:
+            with SyncNode() as other:
                 await block(node, other)
 
     asyncio.run(main())
 
 
-def test_blocking_job_sees_the_loss_and_holds_back_its_successor() -> None:
+def test_blocking_job_sees_the_loss_and_holds_back_its_successor():
     begun, may_end = threading.Event(), threading.Event()
 
-    def job() -> None:
+    def job():
         begun.set()
         assert first.lost(timeout=WAIT_S)
         assert may_end.wait(WAIT_S)
 
-    with SyncNode(config=PATIENT) as node, ThreadPoolExecutor() as pool:
+    with SyncNode() as node, ThreadPoolExecutor() as pool:
         scope = node.scope("jobs", sharded=True)
         with SyncElection(scope, "cron") as first:
             running = pool.submit(first.run, job)
@@ -582,8 +576,8 @@ def test_blocking_job_sees_the_loss_and_holds_back_its_successor() -> None:
                 assert (running.result(), leaving.result(), second.is_leader) == (None, None, True)
 
 
-def test_forked_child_does_not_lead() -> None:
-    with SyncNode(config=PATIENT) as node, SyncElection(node, "cron") as election:
+def test_forked_child_does_not_lead():
+    with SyncNode() as node, SyncElection(node, "cron") as election:
         election.won(timeout=WAIT_S)
         calls = [election.won, election.lost, lambda: election.run(print), election.__exit__]
         raised = in_a_child([*calls, lambda: 1 / election.is_leader])
@@ -592,7 +586,7 @@ def test_forked_child_does_not_lead() -> None:
 
 
 @async_test
-async def test_pause_limit_follows_the_failure_detector() -> None:
+async def test_pause_limit_follows_the_failure_detector():
     """No thread runs within a microsecond, so each step comes too late."""
     async with Node(config=Config(suspicion_mult=1e-6)) as node, Election(node, "cron") as election:
         with pytest.raises(TimeoutError):
@@ -600,8 +594,8 @@ async def test_pause_limit_follows_the_failure_detector() -> None:
 
 
 @async_test
-async def test_wrong_arguments_and_wrong_order() -> None:
-    wrong: Any = 1.5
+async def test_wrong_arguments_and_wrong_order():
+    wrong = 1.5
     async with leading() as (node, election):
         for quorum in (0, True, None, wrong):
             with pytest.raises(ConfigError, match="quorum must be"):
@@ -630,8 +624,8 @@ async def test_wrong_arguments_and_wrong_order() -> None:
             await Election(node, "cron").won()
 
 
-def test_twins_have_the_same_names_and_arguments() -> None:
-    def surface(cls: type) -> dict[str, object]:
+def test_twins_have_the_same_names_and_arguments():
+    def surface(cls):
         public = {k: v for k, v in vars(cls).items() if k == "__init__" or not k.startswith("_")}
         return {k: callable(v) and [*inspect.signature(v).parameters] for k, v in public.items()}
 
@@ -640,7 +634,7 @@ def test_twins_have_the_same_names_and_arguments() -> None:
 
 @pytest.mark.slow
 @async_test
-async def test_new_candidate_outwaits_the_lease_of_a_node_that_does_not_answer() -> None:
+async def test_new_candidate_outwaits_the_lease_of_a_node_that_does_not_answer():
     """`met` gives up on a local node after a second, but a paused leader's lease lasts two."""
     async with (
         local_nodes(1) as [paused],

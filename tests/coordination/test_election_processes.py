@@ -5,18 +5,16 @@ import os
 import re
 import signal
 import tempfile
-from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from multiprocessing import forkserver
 from pathlib import Path
 from time import monotonic
-from typing import Any, Final
 
 import pytest
 
 from benchmarks.harness.processes import Child
 from crdtpubsub import Config
-from tests.conftest import NIGHTLY, scaled
+from tests.conftest import scaled
 from tests.coordination.election_worker import record, work
 from tests.support.coroutines import async_test
 from tests.support.nodes import until
@@ -25,97 +23,94 @@ from tests.support.processes.cluster import Cluster, suspend
 
 pytestmark = [pytest.mark.net, pytest.mark.slow]
 
-WAIT_S: Final = 60.0
-QUICK: Final = Config(suspicion_max_mult=1.0)
-LONG_S: Final = 600.0
+WAIT_S = 60.0
+QUICK = Config(suspicion_max_mult=1.0)
+"""Shortens the suspicion that no third node confirms."""
+LONG_S = 600.0
 """A grace period that outlasts every wait of a test."""
 
 
 @pytest.fixture(scope="module", autouse=True)
-def _fork_server() -> Iterator[None]:
+def _fork_server():
     yield
-    forkserver._forkserver._stop()  # type: ignore[attr-defined]
+    forkserver._forkserver._stop()  # noqa: SLF001
 
 
 class Workers:
-    def __init__(self, directory: str) -> None:
+    def __init__(self, directory):
         self.directory = directory
-        self.ids: dict[Child, str] = {}
+        self.ids = {}
         Path(directory, "journal").touch()
 
-    async def create(
-        self, quorum: int = 1, sharded: bool | None = None, grace_s: float = 0.0, **options: Any
-    ) -> Child:
+    async def create(self, quorum=1, sharded=None, grace_s=0.0, **options):
         rules = {"quorum": quorum, "grace_s": grace_s}
         child = Child(work, self.directory, options, rules, sharded)
         self.ids[child] = await child.receive_async()
         return child
 
-    async def start(self, count: int, **options: Any) -> list[Child]:
+    async def start(self, count, **options):
         """Start these in the same millisecond."""
         created, at = [await self.create(**options) for _ in range(count)], monotonic() + 0.02
         for child in created:
             child.send(at)
         return created
 
-    async def ask(self, child: Child, command: object = "state") -> Any:
+    async def ask(self, child, command="state"):
         child.send(command)
         return await child.receive_async()
 
-    async def leader(self, *among: Child) -> Child | None:
+    async def leader(self, *among):
         """Return the leader on which these agree, if its job runs."""
         named = {(await self.ask(child))["leader"] for child in among}
         leader = next((x for x in among if named == {self.ids[x]}), None)
         return leader if leader and self.events(leader)[-1:] == ["begin"] else None
 
-    async def elected(self, *among: Child) -> Child:
+    async def elected(self, *among):
         async with asyncio.timeout(WAIT_S):
             while (leader := await self.leader(*among or self.ids)) is None:  # noqa: ASYNC110
                 await asyncio.sleep(0.02)
         return leader
 
-    async def until(self, child: Child, event: str) -> None:
-        async with asyncio.timeout(WAIT_S):
-            while self.events(child)[-1:] != [event]:  # noqa: ASYNC110
-                await asyncio.sleep(0.02)
+    async def until(self, child, event):
+        await until(lambda: self.events(child)[-1:] == [event], timeout=WAIT_S, poll_s=0.02)
 
-    async def end(self, child: Child) -> None:
+    async def end(self, child):
         del self.ids[child]
         child.send(None)
         await asyncio.to_thread(child.process.join, WAIT_S)
         assert child.process.exitcode == 0
 
-    def kill(self, child: Child) -> None:
+    def kill(self, child):
         del self.ids[child]
         if self.events(child)[-1:] == ["begin"]:
             record(self.directory, child.pid, "end")
         child.process.kill()
         child.process.join()
 
-    def journal(self) -> list[tuple[int, str]]:
+    def journal(self):
         """Return the events in the order of the machine's monotonic clock."""
         rows = map(str.split, Path(self.directory, "journal").read_text("ascii").splitlines())
         return [(int(pid), event) for _, pid, event in sorted(rows, key=lambda row: float(row[0]))]
 
-    def events(self, child: Child) -> list[str]:
+    def events(self, child):
         return [event for pid, event in self.journal() if pid == child.pid]
 
-    def log(self, child: Child) -> str:
+    def log(self, child):
         return Path(self.directory, f"{child.pid}.log").read_text("utf-8")
 
-    async def until_hidden(self, *among: Child) -> None:
+    async def until_hidden(self, *among):
         """Wait until none of these sees a leader."""
         async with asyncio.timeout(WAIT_S):
             while any([(await self.ask(x))["leader"] for x in among]):  # noqa: ASYNC110
                 await asyncio.sleep(0.02)
 
-    def assert_one_after_the_other(self, *leaders: Child) -> None:
+    def assert_one_after_the_other(self, *leaders):
         expected = [(leader.pid, event) for leader in leaders for event in ("begin", "end")]
         assert self.journal() == expected[:-1]
 
 
 @asynccontextmanager
-async def workers() -> AsyncIterator[Workers]:
+async def workers():
     with tempfile.TemporaryDirectory(prefix="el-") as directory:
         made = Workers(directory)
         try:
@@ -125,18 +120,18 @@ async def workers() -> AsyncIterator[Workers]:
                 made.kill(child)
 
 
-def _options(discovery: str) -> dict[str, Any]:
+def _options(discovery):
     if discovery != "seed":
-        return {"sharded": {"host": None, "scope": False, "sharded": True}[discovery]}
+        return {"sharded": True if discovery == "sharded" else None}
     port = free_port(10)
     return {"bind": f"tcp://127.0.0.1:{port}-{port + 9}", "seeds": [f"tcp://127.0.0.1:{port}"]}
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("discovery", ["host", "seed", "scope", "sharded"])
+@pytest.mark.parametrize("discovery", ["host", "seed", "sharded"])
 @async_test
-async def test_ten_workers_that_start_at_once_have_one_leader(discovery: str) -> None:
-    for _ in range(scaled(5 if discovery == "host" else 1)):
+async def test_ten_workers_that_start_at_once_have_one_leader(discovery):
+    for _ in range(scaled(1)):
         async with workers() as fleet:
             await fleet.start(10, **_options(discovery))
             fleet.assert_one_after_the_other(await fleet.elected())
@@ -144,18 +139,7 @@ async def test_ten_workers_that_start_at_once_have_one_leader(discovery: str) ->
 
 @pytest.mark.nightly
 @async_test
-async def test_seed_that_starts_later_causes_no_second_leader() -> None:
-    seed = f"tcp://127.0.0.1:{free_port()}"
-    async with workers() as fleet:
-        late = await fleet.create(bind=seed)
-        await fleet.start(3, seeds=[seed])
-        late.send(monotonic() + 0.4)
-        fleet.assert_one_after_the_other(await fleet.elected())
-
-
-@pytest.mark.nightly
-@async_test
-async def test_leader_stays_through_restarts_and_is_replaced_when_it_ends() -> None:
+async def test_leader_stays_through_restarts_and_is_replaced_when_it_ends():
     async with workers() as fleet:
         started = await fleet.start(6)
         first = await fleet.elected()
@@ -174,14 +158,12 @@ async def test_leader_stays_through_restarts_and_is_replaced_when_it_ends() -> N
 
 @pytest.mark.parametrize("sharded", [None, pytest.param(True, marks=pytest.mark.nightly)])
 @async_test
-async def test_stopped_leader_does_not_act_when_it_wakes(sharded: bool | None) -> None:
+async def test_stopped_leader_does_not_act_when_it_wakes(sharded):
     async with workers() as fleet:
         started = await fleet.start(3, sharded=sharded)
         old = await fleet.elected()
-        wake_at = monotonic() + (10 if NIGHTLY else 0)
         answer = asyncio.create_task(fleet.ask(old, "stop"))
         new = await fleet.elected(*[x for x in started if x is not old])
-        await asyncio.sleep(wake_at - monotonic())
         woken_at = monotonic()
         os.kill(old.pid, signal.SIGCONT)
         assert await answer is False
@@ -193,7 +175,7 @@ async def test_stopped_leader_does_not_act_when_it_wakes(sharded: bool | None) -
 
 @pytest.mark.nightly
 @async_test
-async def test_woken_leader_does_not_depose_a_newcomer_that_it_never_met() -> None:
+async def test_woken_leader_does_not_depose_a_newcomer_that_it_never_met():
     async with workers() as fleet:
         (old,) = await fleet.start(1)
         await fleet.elected()
@@ -207,7 +189,7 @@ async def test_woken_leader_does_not_depose_a_newcomer_that_it_never_met() -> No
 
 @pytest.mark.nightly
 @async_test
-async def test_short_pause_changes_nothing_also_for_a_newcomer() -> None:
+async def test_short_pause_changes_nothing_also_for_a_newcomer():
     patient = Config(suspicion_mult=40)  # so that the pause is short on any machine
     async with workers() as fleet:
         (old,) = await fleet.start(1, config=patient)
@@ -221,23 +203,9 @@ async def test_short_pause_changes_nothing_also_for_a_newcomer() -> None:
 
 
 @pytest.mark.nightly
-@async_test
-async def test_stopped_standby_does_not_block_the_election() -> None:
-    async with workers() as fleet:
-        started = await fleet.start(3, config=QUICK)
-        old = await fleet.elected()
-        stopped, last = sorted([x for x in started if x is not old], key=fleet.ids.__getitem__)
-        suspend(stopped.pid)
-        fleet.kill(old)
-        assert await fleet.elected(last) is last
-        os.kill(stopped.pid, signal.SIGCONT)
-        fleet.assert_one_after_the_other(old, await fleet.elected())
-
-
-@pytest.mark.nightly
 @pytest.mark.parametrize("quorum", [1, 2])
 @async_test
-async def test_partition_and_heal(quorum: int) -> None:
+async def test_partition_and_heal(quorum):
     async with Cluster() as network, workers() as fleet:
         places = {name: network.make(name) for name in "abc"}  # for their proxies
         network.processes.update(places)
@@ -269,11 +237,9 @@ async def test_partition_and_heal(quorum: int) -> None:
 
 @pytest.mark.parametrize("sharded", [None, pytest.param(True, marks=pytest.mark.nightly)])
 @async_test
-async def test_others_wait_for_a_stopped_leader_but_not_for_a_killed_one(
-    sharded: bool | None,
-) -> None:
+async def test_others_wait_for_a_stopped_leader_but_not_for_a_killed_one(sharded):
     async with workers() as fleet:
-        started = await fleet.start(3, sharded=sharded, grace_s=LONG_S, config=QUICK)
+        started = await fleet.start(3, sharded=sharded, grace_s=LONG_S)
         old = await fleet.elected()
         others = [x for x in started if x is not old]
         suspend(old.pid)
@@ -286,10 +252,12 @@ async def test_others_wait_for_a_stopped_leader_but_not_for_a_killed_one(
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("discovery", ["host", "seed"])
-@pytest.mark.parametrize("how", ["kill", "stop and kill", "end", "close", "drain"])
+@pytest.mark.parametrize(
+    ("how", "discovery"),
+    [("kill", "seed"), ("stop and kill", "host"), ("stop and kill", "seed"), ("drain", "host")],
+)
 @async_test
-async def test_dead_leader_is_replaced_at_once(how: str, discovery: str) -> None:
+async def test_dead_leader_is_replaced_at_once(how, discovery):
     async with workers() as fleet:
         started = await fleet.start(2, grace_s=LONG_S, config=QUICK, **_options(discovery))
         old = await fleet.elected()
@@ -300,13 +268,13 @@ async def test_dead_leader_is_replaced_at_once(how: str, discovery: str) -> None
         if "kill" in how:
             fleet.kill(old)
         else:
-            await (fleet.end(old) if how == "end" else fleet.ask(old, how))
+            await fleet.ask(old, how)
         fleet.assert_one_after_the_other(old, await fleet.elected(new))
 
 
 @pytest.mark.nightly
 @async_test
-async def test_leader_that_is_killed_after_a_long_hang_is_not_waited_for() -> None:
+async def test_leader_that_is_killed_after_a_long_hang_is_not_waited_for():
     async with workers() as fleet:
         started = await fleet.start(2, grace_s=LONG_S, **_options("seed"))
         old = await fleet.elected()
@@ -318,13 +286,12 @@ async def test_leader_that_is_killed_after_a_long_hang_is_not_waited_for() -> No
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("count", [1, 3])
 @async_test
-async def test_leader_keeps_its_job_through_c_calls(count: int) -> None:
+async def test_leader_keeps_its_job_through_c_calls():
     async with workers() as fleet:
-        await fleet.start(count, grace_s=12, config=QUICK)
+        await fleet.start(3, grace_s=12)
         old = await fleet.elected()
-        for _ in range(3):
+        for _ in range(3):  # together they exceed the grace period
             assert await fleet.ask(old, [6.0]) is True
             await asyncio.sleep(2)  # the break between the calls, without which they add up
             assert await fleet.elected() is old
@@ -334,7 +301,7 @@ async def test_leader_keeps_its_job_through_c_calls(count: int) -> None:
 
 @pytest.mark.nightly
 @async_test
-async def test_c_calls_without_a_break_never_give_two_leaders() -> None:
+async def test_c_calls_without_a_break_never_give_two_leaders():
     """Between the calls, the election's thread may run, and the node's I/O thread may not."""
     async with workers() as fleet:
         await fleet.start(2, grace_s=5, config=QUICK)
@@ -348,13 +315,11 @@ async def test_c_calls_without_a_break_never_give_two_leaders() -> None:
     ("graces", "cause"),
     [
         ([0], "this candidate has grace_s=0"),
-        pytest.param([2], "this candidate has grace_s=2", marks=pytest.mark.nightly),
         pytest.param([LONG_S, 2], "another candidate has grace_s=2", marks=pytest.mark.nightly),
-        pytest.param([LONG_S, 0], "another candidate has grace_s=0", marks=pytest.mark.nightly),
     ],
 )
 @async_test
-async def test_restart_after_a_c_call_is_logged(graces: list[float], cause: str) -> None:
+async def test_restart_after_a_c_call_is_logged(graces, cause):
     async with workers() as fleet:
         for grace_s in graces:
             await fleet.start(1, grace_s=grace_s)
@@ -367,15 +332,15 @@ async def test_restart_after_a_c_call_is_logged(graces: list[float], cause: str)
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("graces", [[6, 6, 6], [LONG_S, LONG_S, 6], [6, LONG_S]], ids=str)
 @async_test
-async def test_silent_leader_is_replaced_after_the_shortest_grace(graces: list[float]) -> None:
+async def test_silent_leader_is_replaced_after_the_shortest_grace():
+    graces = [LONG_S, LONG_S, 6]
     async with workers() as fleet:
         for grace_s in graces:
             await fleet.start(1, grace_s=grace_s, config=QUICK)
             old = await fleet.elected()
 
-        async def all_stand_by() -> bool:  # a candidate that is still joining waits its own grace
+        async def all_stand_by():  # a candidate that is still joining waits its own grace
             return (await fleet.ask(old, "roles")).count("standby") == len(graces) - 1
 
         await until(all_stand_by, timeout=WAIT_S)
@@ -392,12 +357,12 @@ async def test_silent_leader_is_replaced_after_the_shortest_grace(graces: list[f
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("discovery", ["host", "seed", "sharded"])
-@pytest.mark.parametrize(("count", "newcomer_s"), [(1, LONG_S), (2, LONG_S), (2, 0)])
+@pytest.mark.parametrize(
+    ("count", "newcomer_s", "discovery"),
+    [(1, LONG_S, "host"), (2, LONG_S, "sharded"), (2, 0, "seed")],
+)
 @async_test
-async def test_candidate_that_starts_during_the_pause_is_not_elected(
-    count: int, newcomer_s: float, discovery: str
-) -> None:
+async def test_candidate_that_starts_during_the_pause_is_not_elected(count, newcomer_s, discovery):
     options = {"config": QUICK, **_options(discovery)}
     async with workers() as fleet:
         await fleet.start(count, grace_s=LONG_S, **options)

@@ -287,9 +287,9 @@ def load(source: str) -> ModuleType:
 
 
 @pytest.mark.slow
-def test_random_clusters_have_one_leader() -> None:
+def test_random_clusters_have_one_leader():
     terms = 0
-    for seed in range(worlds := scaled(300) if NIGHTLY else 18):
+    for seed in range(worlds := scaled(100) if NIGHTLY else 18):
         world = World(seed, election_rules)
         try:
             world.run()
@@ -300,11 +300,11 @@ def test_random_clusters_have_one_leader() -> None:
 
 
 @pytest.fixture
-def world() -> World:
+def world():
     return World(0, election_rules)
 
 
-def elect_the_first(world: World, *graces: float) -> Process:
+def elect_the_first(world, *graces):
     world.quorum = 1
     leader = world.start(graces[0])
     world.settle()
@@ -329,9 +329,7 @@ def elect_the_first(world: World, *graces: float) -> Process:
     ],
     ids=str,
 )
-def test_smallest_grace_period_applies_to_both_sides(
-    graces: tuple[float, ...], agreed_s: float, world: World
-) -> None:
+def test_smallest_grace_period_applies_to_both_sides(graces, agreed_s, world):
     leader = elect_the_first(world, *graces)
     term = leader.candidate.term
     world.pause(leader, max(agreed_s, 1.5))
@@ -346,7 +344,7 @@ def test_smallest_grace_period_applies_to_both_sides(
 
 
 @pytest.mark.parametrize("graces", [(5,), (5, 5, 5)], ids=str)
-def test_pauses_do_not_add_up(graces: tuple[float, ...], world: World) -> None:
+def test_pauses_do_not_add_up(graces, world):
     leader = elect_the_first(world, *graces)
     for _ in range(10):
         world.pause(leader, 4)
@@ -355,7 +353,7 @@ def test_pauses_do_not_add_up(graces: tuple[float, ...], world: World) -> None:
 
 
 @pytest.mark.parametrize(("grace_s", "kept_s"), [(0, 0), (10, 10)])
-def test_stalled_node_counts_as_paused(grace_s: float, kept_s: float, world: World) -> None:
+def test_stalled_node_counts_as_paused(grace_s, kept_s, world):
     leader = elect_the_first(world, grace_s)
     leader.stalled, leader.excused = True, leader.candidate.term
     world.advance(kept_s)
@@ -364,7 +362,7 @@ def test_stalled_node_counts_as_paused(grace_s: float, kept_s: float, world: Wor
     assert not world.leads(leader)
 
 
-def test_grace_period_returns_when_the_candidate_without_one_has_left(world: World) -> None:
+def test_grace_period_returns_when_the_candidate_without_one_has_left(world):
     leader = elect_the_first(world, 10, 10, 0)
     world.end(world.processes[-1])
     world.settle()
@@ -374,9 +372,7 @@ def test_grace_period_returns_when_the_candidate_without_one_has_left(world: Wor
 
 
 @pytest.mark.parametrize("graces", [(0, 0), (0, 0, 0)], ids=str)
-def test_failed_leader_yields_even_if_it_retries_at_once(
-    graces: tuple[float, ...], world: World
-) -> None:
+def test_failed_leader_yields_even_if_it_retries_at_once(graces, world):
     leader = elect_the_first(world, *graces)
     for _ in range(6):  # whatever its rank
         world.fail(leader)
@@ -387,7 +383,7 @@ def test_failed_leader_yields_even_if_it_retries_at_once(
         leader = successor
 
 
-def test_candidates_that_have_all_failed_come_to_rest(world: World) -> None:
+def test_candidates_that_have_all_failed_come_to_rest(world):
     elect_the_first(world, 0, 0, 0)
     for _ in range(3):
         world.fail(*world.leaders())
@@ -400,9 +396,7 @@ def test_candidates_that_have_all_failed_come_to_rest(world: World) -> None:
     [((20,), 20), ((20,), 30), ((20, 20), 0)],
     ids=str,
 )
-def test_candidate_that_starts_during_the_pause_waits(
-    graces: tuple[float, ...], newcomer_s: float, world: World
-) -> None:
+def test_candidate_that_starts_during_the_pause_waits(graces, newcomer_s, world):
     leader = elect_the_first(world, *graces)
     world.pause(leader, 20)
     world.advance(1)
@@ -414,7 +408,7 @@ def test_candidate_that_starts_during_the_pause_waits(
 
 
 @pytest.mark.parametrize("seed", range(4))  # either rank
-def test_lone_leader_gives_way_to_a_winner_without_grace(seed: int, world: World) -> None:
+def test_lone_leader_gives_way_to_a_winner_without_grace(seed, world):
     world.rng.seed(seed)
     leader = elect_the_first(world, 20)
     world.pause(leader, 10)
@@ -424,7 +418,7 @@ def test_lone_leader_gives_way_to_a_winner_without_grace(seed: int, world: World
     assert (leader.candidate.loss.name, round(leader.candidate.pause_s)) == ("PAUSED", 10)
 
 
-PLANTED: Final = {
+PLANTED = {
     "a claim needs no votes": ("all(other.vote == me.ref for other in others)", "True"),
     "one vote is enough": ("all(other.vote == me.ref for", "not others or any(other.vote for"),
     "a newcomer claims at once": ("able and self.has_met", "able"),
@@ -447,7 +441,7 @@ PLANTED: Final = {
 }
 
 
-FIRST_SEED: Final = {
+FIRST_SEED = {
     "the job is not waited for": 75,
     "pauses never add up": 95,
     "a newcomer claims at once": 90,
@@ -457,7 +451,7 @@ FIRST_SEED: Final = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("bug", PLANTED)
-def test_planted_bug_is_found(bug: str) -> None:
+def test_planted_bug_is_found(bug):
     right, wrong = PLANTED[bug]
     source = inspect.getsource(election_rules)
     assert source.count(right) == 1

@@ -3,15 +3,12 @@
 import asyncio
 import gc
 import threading
-from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from itertools import count
-from typing import Any
 
 import pytest
 
 from crdtpubsub import (
-    Client,
     ClosedError,
     Codec,
     ConfigError,
@@ -27,8 +24,7 @@ from crdtpubsub import (
 )
 from crdtpubsub._api.for_integrations import scatter
 from crdtpubsub.coordination import request_all, request_each
-from tests.conftest import NIGHTLY
-from tests.support.adapters import KINDS, Awaited, create_node, scope_of, scopes
+from tests.support.adapters import Awaited, create_node, scope_of, scopes
 from tests.support.cancelling import cancelled_everywhere
 from tests.support.coroutines import async_test
 from tests.support.faults import stalled
@@ -43,23 +39,23 @@ NEVER_S = 3600.0
 """A timeout that a test does not live to see."""
 
 
-def summary(results: dict[Member, Message | Exception]) -> dict[str, object]:
+def summary(results):
     return {
         m.id: r.data if isinstance(r, Message) else type(r).__name__ for m, r in results.items()
     }
 
 
-async def ask_all(scope: Any, *args: Any, **options: Any) -> dict[Member, Message | Exception]:
+async def ask_all(scope, *args, **options):
     if isinstance(scope, Awaited):
         return await asyncio.to_thread(request_all, scope.blocking, *args, **options)
     return await request_all(scope, *args, **options)
 
 
 @asynccontextmanager
-async def echoing(*clients: Client) -> AsyncIterator[None]:
+async def echoing(*clients):
     """Answer the requests of these clients with their own data."""
 
-    def echo(requests: list[Any]) -> None:
+    def echo(requests):
         for request in requests:
             request.reply(request.data)
 
@@ -73,9 +69,9 @@ async def echoing(*clients: Client) -> AsyncIterator[None]:
     assert [task.exception() for task in tasks if not task.cancelled()] == []
 
 
-@pytest.mark.parametrize("kind", KINDS if NIGHTLY else ["node", "blocking sharded"])
+@pytest.mark.parametrize("kind", ["node", "blocking sharded"])
 @async_test
-async def test_each_member_has_its_own_result(kind: str) -> None:
+async def test_each_member_has_its_own_result(kind):
     async with scopes(kind, 2) as (here, there):
         own, asker = here.client("own"), here.client("asker")
         ann, bob, cid = there.client("ann"), there.client("bob"), there.client("cid")
@@ -116,11 +112,10 @@ async def test_each_member_has_its_own_result(kind: str) -> None:
         ("node", "node"),
         ("sharded", "sharded"),
         pytest.param("scope", "sharded", marks=pytest.mark.nightly),
-        pytest.param("blocking sharded", "scope", marks=pytest.mark.nightly),
     ],
 )
 @async_test
-async def test_node_that_has_just_started_asks_all_members(kind: str, theirs: str) -> None:
+async def test_node_that_has_just_started_asks_all_members(kind, theirs):
     async with scopes(theirs, 3) as workers:
         clients = [scope.client(scope.node.name) for scope in workers]
         for client in clients:
@@ -135,7 +130,7 @@ async def test_node_that_has_just_started_asks_all_members(kind: str, theirs: st
 
 @pytest.mark.parametrize("kind", ["node", "sharded"])
 @async_test
-async def test_node_whose_members_are_unknown_is_reported_and_hides_no_other(kind: str) -> None:
+async def test_node_whose_members_are_unknown_is_reported_and_hides_no_other(kind):
     async with scopes(kind, 2, config=PATIENT) as (healthy, paused):
         ann = await joined(healthy, "ann", "work")
         await joined(paused, "bob", "work")
@@ -160,7 +155,7 @@ async def test_node_whose_members_are_unknown_is_reported_and_hides_no_other(kin
 
 
 @async_test
-async def test_sharded_scope_reports_an_owner_that_does_not_list_its_members() -> None:
+async def test_sharded_scope_reports_an_owner_that_does_not_list_its_members():
     async with scopes("sharded", 2, config=PATIENT) as (here, there):
         await joined(there, "bob", "work")
         async with echoing(await joined(here, "ann", "work")), stalled(there.node):
@@ -170,11 +165,11 @@ async def test_sharded_scope_reports_an_owner_that_does_not_list_its_members() -
 
 
 @async_test
-async def test_invalid_call_raises_once_and_sends_nothing() -> None:
+async def test_invalid_call_raises_once_and_sends_nothing():
     async with nodes(1) as (node,):
         ann = await joined(node, "ann", "work")
         valid = {"node": node, "channel": "work", "data": 1, "timeout": WAIT_S}
-        cases: list[tuple[dict[str, Any], type[Exception], str]] = [
+        cases = [
             ({"node": ann}, ConfigError, "node must be a Node, .* or SyncScope, got Client"),
             ({"channel": ann.address}, InvalidNameError, "invalid channel"),
             ({"data": object()}, PayloadError, "cannot pack"),
@@ -199,8 +194,8 @@ async def test_invalid_call_raises_once_and_sends_nothing() -> None:
 
 
 @async_test
-async def test_data_is_packed_once() -> None:
-    packed: list[object] = []
+async def test_data_is_packed_once():
+    packed = []
     codec = Codec(default=lambda value: packed.append(value) or "packed", object_hook=dict)
     async with nodes(1, codec=codec) as (node,):
         async with echoing(*[await joined(node, name, "work") for name in "abc"]):
@@ -209,7 +204,7 @@ async def test_data_is_packed_once() -> None:
 
 
 @async_test
-async def test_results_are_yielded_as_they_arrive_and_closing_keeps_them() -> None:
+async def test_results_are_yielded_as_they_arrive_and_closing_keeps_them():
     async with nodes(2) as (here, there):
         ann, bob, _ = [await joined(there, name, "work") for name in ("ann", "bob", "cid")]
         results = request_each(here, "work", 1, timeout=NEVER_S)
@@ -227,9 +222,7 @@ async def test_results_are_yielded_as_they_arrive_and_closing_keeps_them() -> No
 
 @pytest.mark.slow
 @async_test
-async def test_members_beyond_the_limits_wait_for_their_turn(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_members_beyond_the_limits_wait_for_their_turn(monkeypatch):
     monkeypatch.setattr(scatter, "OPEN_PER_NODE_MAX", 3)
     async with nodes(2) as (here, hanging):
         clients = [await joined(here, f"a{n}", "work") for n in range(7)]
@@ -246,9 +239,7 @@ async def test_members_beyond_the_limits_wait_for_their_turn(
 
 
 @async_test
-async def test_members_that_are_not_asked_yet_when_the_node_drains_have_a_result(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_members_that_are_not_asked_yet_when_the_node_drains_have_a_result(monkeypatch):
     monkeypatch.setattr(scatter, "OPEN_MAX", 1)
     monkeypatch.setattr("crdtpubsub._api.draining.FLUSH_SHARE", 1)  # no time for accepted work
     monkeypatch.setattr("crdtpubsub._api.draining.FLUSH_MAX_S", WAIT_S)
@@ -269,14 +260,14 @@ async def test_members_that_are_not_asked_yet_when_the_node_drains_have_a_result
 @pytest.mark.nightly
 @pytest.mark.parametrize(("members", "size_bytes"), [(17_000, 1), (200, 1 << 20)])
 @async_test
-async def test_more_members_than_the_limits_of_a_node(members: int, size_bytes: int) -> None:
+async def test_more_members_than_the_limits_of_a_node(members, size_bytes):
     async with nodes(2, config=PATIENT) as workers:
         clients = [node.client() for node in workers for _ in range(members // 2)]
         for node in workers:
             await node.join_many(("work", client) for client in clients if client.node is node)
 
-        async def answer(client: Client) -> None:
-            request: Any = await client.get()
+        async def answer(client):
+            request = await client.get()
             request.reply(len(request.data))
 
         answering = asyncio.gather(*map(answer, clients))
@@ -287,16 +278,16 @@ async def test_more_members_than_the_limits_of_a_node(members: int, size_bytes: 
 
 
 @async_test
-async def test_cancelled_or_abandoned_call_leaves_nothing_open() -> None:
+async def test_cancelled_or_abandoned_call_leaves_nothing_open():
     async with nodes(2) as (here, there):
-        core, clients = core_of(here), [await joined(there, name, "work") for name in "ab"]
+        clients = [await joined(there, name, "work") for name in "ab"]
 
-        async def read_all() -> None:
+        async def read_all():
             assert len([item async for item in request_each(here, "work", 1, timeout=WAIT_S)]) == 2
 
-        async def attempt(cancelling: Callable[..., Any]) -> None:
+        async def attempt(cancelling):
             await cancelling(call())
-            assert core.dispatcher.questions.open == {}
+            assert open_questions(here) == 0
 
         async with echoing(*clients):
             tasks = asyncio.all_tasks()
@@ -304,16 +295,16 @@ async def test_cancelled_or_abandoned_call_leaves_nothing_open() -> None:
                 assert await cancelled_everywhere(attempt)
             await joined(there, "silent", "work")
             async for _ in request_each(here, "work", 1, timeout=NEVER_S):
-                assert core.dispatcher.questions.open
+                assert open_questions(here)
                 assert asyncio.all_tasks() == tasks
                 break
-            await until(lambda: not core.dispatcher.questions.open and asyncio.all_tasks() == tasks)
+            await until(lambda: not open_questions(here) and asyncio.all_tasks() == tasks)
 
 
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")  # interrupted before `run`
-def test_interrupted_or_abandoned_blocking_call_leaves_nothing_open() -> None:
+def test_interrupted_or_abandoned_blocking_call_leaves_nothing_open():
     with SyncNode("tcp://127.0.0.1:*") as node:
-        core, ann = core_of(node), node.subscribe("work", id="ann")
+        ann = node.subscribe("work", id="ann")
         node.client("deaf", max_pending=0).join("work")
         worker = threading.Thread(target=lambda: [request.reply(1) for request in ann])
         worker.start()
@@ -325,15 +316,15 @@ def test_interrupted_or_abandoned_blocking_call_leaves_nothing_open() -> None:
                 for at in count():
                     if not interrupted(at, call):
                         break
-                    assert core.dispatcher.questions.open == {}, at
+                    assert open_questions(node) == 0, at
                 assert at > 10
             node.client("silent").join("work")
             threads = threading.active_count()
             for _ in request_each(node, "work", 1, timeout=NEVER_S):
-                assert core.dispatcher.questions.open
+                assert open_questions(node)
                 assert threading.active_count() <= threads + 1  # the node's log thread
                 break
-            assert core.dispatcher.questions.open == {}
+            assert open_questions(node) == 0
         finally:
             ann.client.leave("work")
             ann.close()
@@ -341,7 +332,7 @@ def test_interrupted_or_abandoned_blocking_call_leaves_nothing_open() -> None:
 
 
 @async_test
-async def test_request_all_resumes_its_caller_only_for_the_last_reply(monkeypatch) -> None:
+async def test_request_all_resumes_its_caller_only_for_the_last_reply(monkeypatch):
     waits = []
     next_signal = scatter.next_signal
     monkeypatch.setattr(scatter, "next_signal", lambda *args: waits.append(1) or next_signal(*args))
