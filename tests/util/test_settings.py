@@ -36,13 +36,6 @@ def home(monkeypatch):
             yield home
 
 
-@pytest.fixture(params=FORMS)
-def text(request, home):
-    """A way to write `home / "x"`."""
-    form = request.param
-    return form if "$" in form else form.replace("HOME", str(home))
-
-
 def from_variable(name, text):
     return read_environment({f"CRDTPUBSUB_{name}": text})
 
@@ -53,28 +46,23 @@ def broker_option(option, text):
     return url.options[option]
 
 
-def test_state_directory(text, home):
-    assert read_state_dir(from_variable("STATE_DIR", text)["state_dir"]) == home / "x"
+@pytest.mark.parametrize("form", FORMS)
+def test_each_setting_reads_each_form_of_a_path(form, home, monkeypatch):
+    text, path = form if "$" in form else form.replace("HOME", str(home)), home / "x"
+    assert read_state_dir(from_variable("STATE_DIR", text)["state_dir"]) == path
 
-
-def test_runtime_directory(text, home, monkeypatch):
-    (home / "x").mkdir()
-    monkeypatch.setenv(RUNTIME_DIR, text)
-    assert rendezvous("shop").base == home / "x" / "crdtpubsub"
-    monkeypatch.setattr(system, "HAS_IPC", False)  # as on Windows
-    assert rendezvous("shop").base == home / "x" / "crdtpubsub"
-
-
-def test_secret_file(text, home):
-    (home / "x").write_text(KEY)
+    path.write_text(KEY)
     assert from_variable("SECRET_FILE", text) == {"secret": (KEY,)}
     assert read_secret_file(text, "--secret-file") == (KEY,)
-
-
-def test_files_of_a_broker(text, home):
-    (home / "x").touch()
     for option in (*FILE_OPTIONS, "ssl_ca_path"):
-        assert broker_option(option, text) == str(home / "x")
+        assert broker_option(option, text) == str(path)
+
+    path.unlink()
+    path.mkdir()
+    monkeypatch.setenv(RUNTIME_DIR, text)
+    assert rendezvous("shop").base == path / "crdtpubsub"
+    monkeypatch.setattr(system, "HAS_IPC", False)  # as on Windows
+    assert rendezvous("shop").base == path / "crdtpubsub"
 
 
 def test_sockets_in_the_home_directory(home):

@@ -3,7 +3,6 @@
 import statistics
 import threading
 import time
-from typing import Self
 
 import pytest
 
@@ -13,21 +12,21 @@ from crdtpubsub._util.concurrency.core_lock import CoreLock
 class Slicer:
     """A thread that takes the lock again and again, a millisecond of work each time."""
 
-    def __init__(self, lock: CoreLock) -> None:
+    def __init__(self, lock):
         self.slices = 0
         self._lock = lock
         self._stop = False
         self._thread = threading.Thread(target=self._run)
 
-    def __enter__(self) -> Self:
+    def __enter__(self):
         self._thread.start()
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, *_):
         self._stop = True
         self._thread.join()
 
-    def _run(self) -> None:
+    def _run(self):
         while not self._stop:
             with self._lock:
                 self.slices += 1
@@ -36,9 +35,9 @@ class Slicer:
                     pass
 
 
-def test_second_thread_gets_the_lock_after_a_slice_or_two() -> None:
+def test_second_thread_gets_the_lock_after_a_slice_or_two():
     lock = CoreLock(lambda: None)
-    waited: list[int] = []
+    waited = []
     with Slicer(lock) as slicer:
         while slicer.slices == 0:
             time.sleep(0)
@@ -51,11 +50,11 @@ def test_second_thread_gets_the_lock_after_a_slice_or_two() -> None:
     assert statistics.median(waited) <= 2
 
 
-def test_lock_admits_one_thread_at_a_time() -> None:
+def test_lock_admits_one_thread_at_a_time():
     lock = CoreLock(lambda: None)
     total = 0
 
-    def add() -> None:
+    def add():
         nonlocal total
         for _ in range(2000):
             with lock:
@@ -72,7 +71,7 @@ def test_lock_admits_one_thread_at_a_time() -> None:
     assert total == 8000
 
 
-def test_exception_releases_the_lock() -> None:
+def test_exception_releases_the_lock():
     lock = CoreLock(lambda: None)
     with pytest.raises(LookupError), lock:
         raise LookupError

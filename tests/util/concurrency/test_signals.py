@@ -4,7 +4,7 @@ import asyncio
 import contextvars
 import threading
 from contextlib import suppress
-from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -19,35 +19,40 @@ from tests.support.nodes import WAIT_S, until
 class Sleepers:
     """Tasks that each wait for their own wake-up."""
 
-    def __init__(self, count: int) -> None:
+    def __init__(self, count):
         self.bells = [Bell() for _ in range(count)]
-        self.woken: list[int] = []
+        self.woken = []
         self.tasks = [asyncio.create_task(self._sleep(n)) for n in range(count)]
 
-    async def all_waiting(self) -> None:
+    async def all_waiting(self):
         await until(lambda: all(map(len, self.bells)))
 
-    async def _sleep(self, number: int) -> None:
+    async def _sleep(self, number):
         await wait_for_ring(self.bells[number], lambda: False)
         self.woken.append(number)
 
 
+def callback_of(*rings):
+    """Return the one callback that these calls would add to the running loop."""
+    with patch.object(asyncio.get_running_loop(), "call_soon") as call_soon:
+        for ring in rings:
+            ring()
+    (call,) = call_soon.call_args_list
+    return call.args[0]
+
+
 @async_test
-async def test_one_callback_wakes_all_tasks_once_and_in_order() -> None:
+async def test_one_callback_wakes_all_tasks_once_and_in_order():
     sleepers = Sleepers(100)
     await sleepers.all_waiting()
-    loop: Any = asyncio.get_running_loop()
-    before = len(loop._ready)
-    for bell in sleepers.bells:
-        bell.ring()
-        bell.ring()
-    assert len(loop._ready) == before + 1
+    wake = callback_of(*2 * [bell.ring for bell in sleepers.bells])
+    asyncio.get_running_loop().call_soon(wake)
     await asyncio.wait_for(asyncio.gather(*sleepers.tasks), WAIT_S)
     assert sleepers.woken == list(range(100))
 
 
 @async_test
-async def test_tasks_woken_by_other_threads_all_run() -> None:
+async def test_tasks_woken_by_other_threads_all_run():
     for _ in range(20):
         sleepers = Sleepers(8)
         await sleepers.all_waiting()
@@ -60,14 +65,14 @@ async def test_tasks_woken_by_other_threads_all_run() -> None:
 
 
 @async_test
-async def test_wait_for_a_ready_condition_returns_at_once() -> None:
+async def test_wait_for_a_ready_condition_returns_at_once():
     bell = Bell()
     await wait_for_ring(bell, lambda: True)
     assert not len(bell)
 
 
 @async_test
-async def test_cancelled_waiter_keeps_its_cancel_message() -> None:
+async def test_cancelled_waiter_keeps_its_cancel_message():
     sleepers = Sleepers(2)
     await sleepers.all_waiting()
     sleepers.tasks[0].cancel("enough")
@@ -84,12 +89,12 @@ async def test_cancelled_waiter_keeps_its_cancel_message() -> None:
 
 
 @async_test
-async def test_task_runs_in_its_own_context() -> None:
+async def test_task_runs_in_its_own_context():
     who = contextvars.ContextVar("who", default="nobody")
-    seen: list[str] = []
+    seen = []
     bell = Bell()
 
-    async def sleep() -> None:
+    async def sleep():
         who.set("the task")
         await wait_for_ring(bell, lambda: False)
         seen.append(who.get())
@@ -101,17 +106,17 @@ async def test_task_runs_in_its_own_context() -> None:
     assert (seen, who.get()) == (["the task"], "nobody")
 
 
-def test_interrupt_in_one_task_forgets_no_other() -> None:
-    woken: list[int] = []
+def test_interrupt_in_one_task_forgets_no_other():
+    woken = []
     bells = [Bell() for _ in range(3)]
 
-    async def sleep(number: int) -> None:
+    async def sleep(number):
         await wait_for_ring(bells[number], lambda: False)
         if number == 0:
             raise KeyboardInterrupt
         woken.append(number)
 
-    async def main() -> None:
+    async def main():
         tasks = [asyncio.ensure_future(sleep(n)) for n in range(3)]
         await until(lambda: all(map(len, bells)))
         for bell in bells:
@@ -129,22 +134,18 @@ def test_interrupt_in_one_task_forgets_no_other() -> None:
 
 @pytest.mark.parametrize("check_in_loop", [False, True])
 @async_test
-async def test_interrupt_anywhere_in_a_wake_up_leaves_no_task_asleep(check_in_loop: bool) -> None:
+async def test_interrupt_anywhere_in_a_wake_up_leaves_no_task_asleep(check_in_loop):
     bell, rings, seen = Bell(), [], []
 
-    async def follow() -> None:
+    async def follow():
         with suppress(KeyboardInterrupt):
             while True:
                 await wait_for_ring(bell, lambda: seen != rings, check_in_loop=check_in_loop)
                 seen[:] = rings
 
-    def wake_by_hand(place: int, result: asyncio.Future[bool]) -> None:
-        signals = signals_of_this_loop()
-        signals.scheduled = True  # so that only the call below wakes the task
+    def wake_by_hand(place, result):
         rings.append(place)
-        bell.ring()
-        is_broken = interrupted(place, signals._wake)
-        result.set_result(is_broken)
+        result.set_result(interrupted(place, callback_of(bell.ring)))
 
     loop, place, broken = asyncio.get_running_loop(), 1, True
     while broken:
@@ -161,18 +162,18 @@ async def test_interrupt_anywhere_in_a_wake_up_leaves_no_task_asleep(check_in_lo
     assert place > 5
 
 
-def test_asyncio_run_cancels_all_tasks_that_still_wait() -> None:
+def test_asyncio_run_cancels_all_tasks_that_still_wait():
     """No loop runs while `asyncio.run` cancels the tasks that `main` left behind."""
-    ended: list[int] = []
+    ended = []
 
-    async def sleep(number: int) -> None:
+    async def sleep(number):
         try:
             await wait_for_ring(Bell(), lambda: False)
         except asyncio.CancelledError:
             ended.append(number)
             raise
 
-    async def main() -> list[asyncio.Task[None]]:
+    async def main():
         tasks = [asyncio.create_task(sleep(number)) for number in range(3)]
         await asyncio.sleep(0)
         return tasks
@@ -182,23 +183,23 @@ def test_asyncio_run_cancels_all_tasks_that_still_wait() -> None:
     assert all(task.cancelled() for task in tasks)
 
 
-def test_loop_that_was_closed_is_not_called() -> None:
+def test_loop_that_was_closed_is_not_called():
     bell = Bell()
     loop = asyncio.new_event_loop()
 
-    async def sleep() -> None:
+    async def sleep():
         await wait_for_ring(bell, lambda: False)
 
-    task: Any = loop.create_task(sleep())
+    task = loop.create_task(sleep())
     loop.run_until_complete(until(lambda: len(bell)))
-    task._log_destroy_pending = False
+    task._log_destroy_pending = False  # noqa: SLF001
     loop.close()
     bell.ring()
     assert not len(bell)
 
 
 @async_test
-async def test_nested_event_loop_wakes_all_other_tasks() -> None:
+async def test_nested_event_loop_wakes_all_other_tasks():
     """As with `nest_asyncio`: a callback runs the loop again in the middle of the round."""
     woken, errors = list[int](), list[object]()
     asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context))
@@ -206,16 +207,16 @@ async def test_nested_event_loop_wakes_all_other_tasks() -> None:
     signals = [Signal(waking) for _ in range(10)]
     for number, signal in enumerate(signals):
         signal.add_done_callback(lambda _, number=number: woken.append(number))
-    signals[0].add_done_callback(lambda _: waking._wake())
-    for signal in signals:
-        signal()
+    signals[0].add_done_callback(lambda _: wake())
+    wake = callback_of(*signals)
+    asyncio.get_running_loop().call_soon(wake)
     await until(lambda: len(woken) == 10)
     await asyncio.sleep(0)
     assert woken == list(range(10))
     assert not errors
 
 
-def test_error_without_asyncio_names_sync_node() -> None:
+def test_error_without_asyncio_names_sync_node():
     """Under trio, say."""
     starting = Node("tcp://127.0.0.1:*").start()
     with pytest.raises(WouldBlockError, match="SyncNode"):
@@ -223,10 +224,10 @@ def test_error_without_asyncio_names_sync_node() -> None:
 
 
 @async_test
-async def test_signal_is_done_once_its_task_is_about_to_resume() -> None:
+async def test_signal_is_done_once_its_task_is_about_to_resume():
     sleepers = Sleepers(3)
     await sleepers.all_waiting()
-    signals = [task._fut_waiter for task in sleepers.tasks]
+    signals = [task._fut_waiter for task in sleepers.tasks]  # noqa: SLF001
     sleepers.bells[0].ring()
     sleepers.tasks[1].cancel()
     assert [signal.done() for signal in signals] == [True, True, False]
@@ -235,7 +236,7 @@ async def test_signal_is_done_once_its_task_is_about_to_resume() -> None:
 
 
 @async_test
-async def test_anyio_waits_until_a_reader_is_blocked() -> None:
+async def test_anyio_waits_until_a_reader_is_blocked():
     anyio = pytest.importorskip("anyio")
     async with Node() as node, node.subscribe("news") as news, asyncio.timeout(WAIT_S):
         reader = asyncio.create_task(news.get())
@@ -246,11 +247,11 @@ async def test_anyio_waits_until_a_reader_is_blocked() -> None:
 
 @pytest.mark.parametrize("ending", ["ring", "cancel", "ring with a second callback"])
 @async_test
-async def test_task_without_context_variables_resumes_in_its_own_context(ending: str) -> None:
+async def test_task_without_context_variables_resumes_in_its_own_context(ending):
     """An empty `Context` is falsy. The task must not get a copy of its waker's instead."""
     variable, bell, own = contextvars.ContextVar("variable"), Bell(), contextvars.Context()
 
-    async def sleep() -> object:
+    async def sleep():
         with suppress(asyncio.CancelledError):
             await wait_for_ring(bell, lambda: False)
         seen = variable.get(None)

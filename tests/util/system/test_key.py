@@ -25,20 +25,20 @@ SOCKET_FILE = pytest.param("ipc://{directory}/{unique}", marks=needs_unix("ipc:/
 
 
 @pytest.fixture(autouse=True)
-def _no_key_yet(_world_of_its_own: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def _no_key_yet(_world_of_its_own, tmp_path, monkeypatch):
     monkeypatch.setenv(STATE_VARIABLE, str(tmp_path))
 
 
-def key() -> str:
+def key():
     return UserKey().read()
 
 
-def endpoint(form: str | None) -> str | None:
+def endpoint(form):
     directory = os.environ[system.RUNTIME_VARIABLE]
     return form and form.format(directory=directory, unique=os.urandom(6).hex())
 
 
-def assert_messages_pass(a: SyncNode, b: SyncNode) -> None:
+def assert_messages_pass(a, b):
     for sender, receiver in ((a, b), (b, a)):
         with receiver.subscribe(receiver.id) as messages:
             sender.wait_for(receiver.id, timeout=WAIT_S)
@@ -46,14 +46,14 @@ def assert_messages_pass(a: SyncNode, b: SyncNode) -> None:
             assert messages.get(timeout=WAIT_S).data == "hello"
 
 
-def failed_handshakes(node: SyncNode) -> int:
+def failed_handshakes(node):
     return node.stats().counters["transport_handshakes_failed"]
 
 
 @pytest.mark.net
 @pytest.mark.parametrize("first", [None, LOOPBACK, ABSTRACT, SOCKET_FILE])
 @pytest.mark.parametrize("second", [None, ABSTRACT, SOCKET_FILE])
-def test_nodes_of_one_user_connect(first: str | None, second: str | None) -> None:
+def test_nodes_of_one_user_connect(first, second):
     with SyncNode(endpoint(first)) as a, SyncNode(endpoint(second), seeds=[a.endpoint]) as b:
         assert_messages_pass(a, b)
 
@@ -63,19 +63,23 @@ def test_nodes_of_one_user_connect(first: str | None, second: str | None) -> Non
 @pytest.mark.parametrize("insecure", [False, True], ids=["another key", "no key"])
 @pytest.mark.parametrize("stranger_is_seed", [False, True])
 def test_node_without_this_key_is_neither_admitted_nor_joined(
-    bind: str, insecure: bool, stranger_is_seed: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
+    bind, insecure, stranger_is_seed, monkeypatch
+):
     with SyncNode(endpoint(bind), insecure=insecure and stranger_is_seed) as seed:
         monkeypatch.setenv(STATE_VARIABLE, os.environ[system.RUNTIME_VARIABLE] + "/other")
         Path(os.environ[STATE_VARIABLE]).mkdir()
-        with SyncNode(seeds=[seed.endpoint], insecure=insecure and not stranger_is_seed) as new:
+        is_insecure = insecure and not stranger_is_seed
+        with SyncNode(seeds=[seed.endpoint], insecure=is_insecure, wait_for_peers=False) as new:
             wait_until(lambda: failed_handshakes(new) >= 2)
             assert seed.peers() == new.peers() == ()
 
 
 @pytest.mark.net
-def test_plain_node_does_not_dial_a_port_without_the_key() -> None:
-    with SyncNode() as plain, SyncNode(seeds=[plain.endpoint], insecure=True) as stranger:
+def test_plain_node_does_not_dial_a_port_without_the_key():
+    with (
+        SyncNode() as plain,
+        SyncNode(seeds=[plain.endpoint], insecure=True, wait_for_peers=False) as stranger,
+    ):
         dialler = stranger if WINDOWS else plain
         wait_until(lambda: failed_handshakes(dialler) >= 2)
         assert stranger.peers() == ()
@@ -83,7 +87,7 @@ def test_plain_node_does_not_dial_a_port_without_the_key() -> None:
 
 @pytest.mark.net
 @needs_linux("pipes between nodes")
-def test_plain_nodes_need_no_key_and_keep_their_pipes_beside_a_loopback_node() -> None:
+def test_plain_nodes_need_no_key_and_keep_their_pipes_beside_a_loopback_node():
     with SyncNode() as a, SyncNode() as b:
         assert_messages_pass(a, b)
         assert not UserKey().path.parent.exists()
@@ -94,14 +98,14 @@ def test_plain_nodes_need_no_key_and_keep_their_pipes_beside_a_loopback_node() -
 
 
 @pytest.mark.net
-def test_key_needs_no_scrypt(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_key_needs_no_scrypt(monkeypatch):
     monkeypatch.delattr(hashlib, "scrypt")
     with SyncNode(LOOPBACK) as a, SyncNode(seeds=[a.endpoint]) as b:
         assert_messages_pass(a, b)
 
 
 @pytest.mark.net
-def test_key_that_cannot_be_stored_fails_only_the_nodes_that_need_it(tmp_path: Path) -> None:
+def test_key_that_cannot_be_stored_fails_only_the_nodes_that_need_it(tmp_path):
     (tmp_path / "crdtpubsub").write_text("a file in place of the directory")
     with pytest.raises(ConfigError, match=r"cannot be used.*set CRDTPUBSUB_SECRET"):
         SyncNode(LOOPBACK).start()
@@ -110,7 +114,7 @@ def test_key_that_cannot_be_stored_fails_only_the_nodes_that_need_it(tmp_path: P
             assert_messages_pass(a, b)
 
 
-def test_key_is_random_and_stays(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_key_is_random_and_stays(tmp_path, monkeypatch):
     first = key()
     assert re.fullmatch("[0-9a-f]{64}", first)
     assert key() == (tmp_path / "crdtpubsub" / "key").read_text() == first
@@ -120,9 +124,7 @@ def test_key_is_random_and_stays(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 
 
 @needs_unix("XDG directories")
-def test_key_is_in_the_home_directory_whatever_the_runtime_directory(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_key_is_in_the_home_directory_whatever_the_runtime_directory(tmp_path, monkeypatch):
     monkeypatch.delenv(STATE_VARIABLE)
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setenv(RUNTIME_DIR, str(tmp_path / "run"))
@@ -133,7 +135,7 @@ def test_key_is_in_the_home_directory_whatever_the_runtime_directory(
 
 
 @needs_unix("XDG directories")
-def test_home_of_another_user_is_ignored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_home_of_another_user_is_ignored(tmp_path, monkeypatch):
     import pwd  # noqa: PLC0415
 
     monkeypatch.delenv(STATE_VARIABLE)
@@ -144,19 +146,19 @@ def test_home_of_another_user_is_ignored(tmp_path: Path, monkeypatch: pytest.Mon
 
 
 @needs_unix("modes")
-def test_key_that_others_can_read_is_rejected() -> None:
+def test_key_that_others_can_read_is_rejected():
     key()
     UserKey().path.chmod(0o644)
     with pytest.raises(ConfigError, match="other users have access; run `chmod 600"):
         key()
 
 
-def test_first_nodes_that_start_together_agree_on_the_key(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_first_nodes_that_start_together_agree_on_the_key(monkeypatch):
     """The lock belongs to an open file, so threads compete for it as processes do."""
     real, together = os.urandom, Barrier(8)
     locked, attempts = system.lock_file, set()
 
-    def lock_file(fd: int) -> None:
+    def lock_file(fd):
         if fd not in attempts:  # all have opened the empty file before one may write
             attempts.add(fd)
             together.wait()
@@ -170,7 +172,7 @@ def test_first_nodes_that_start_together_agree_on_the_key(monkeypatch: pytest.Mo
     assert len(keys) == len(drawn) == 1
 
 
-def test_only_an_unfinished_key_needs_the_lock(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_an_unfinished_key_needs_the_lock(monkeypatch):
     first = key()
     monkeypatch.setattr(user_key, "LOCK_WAIT_S", 0.02)
     with UserKey().path.open("r+b") as held:
@@ -182,7 +184,7 @@ def test_only_an_unfinished_key_needs_the_lock(monkeypatch: pytest.MonkeyPatch) 
 
 
 @pytest.mark.parametrize("content", [b"abc", bytes(64), b"a" * 65], ids=["short", "zeros", "long"])
-def test_damaged_key_is_neither_used_nor_replaced(content: bytes) -> None:
+def test_damaged_key_is_neither_used_nor_replaced(content):
     key()
     path = UserKey().path
     path.write_bytes(content)
@@ -191,7 +193,7 @@ def test_damaged_key_is_neither_used_nor_replaced(content: bytes) -> None:
     assert path.read_bytes() == content
 
 
-def test_no_key_is_put_into_a_directory_that_others_can_read(tmp_path: Path) -> None:
+def test_no_key_is_put_into_a_directory_that_others_can_read(tmp_path):
     base = tmp_path / "crdtpubsub"
     if os.name == "nt":
         from tests.util.system.open_acl import make_open  # noqa: PLC0415

@@ -3,7 +3,6 @@
 import subprocess
 import sys
 from textwrap import dedent
-from typing import Final
 
 import pytest
 
@@ -12,7 +11,7 @@ from tests.support.systems import needs_unix
 
 pytestmark = [pytest.mark.net, needs_unix("fork, resource limits or ipc://")]
 
-IMITATION: Final = """
+IMITATION = """
 import asyncio, errno, os, resource, signal, socket, stat, sys, sysconfig
 import zmq
 
@@ -52,7 +51,7 @@ def is_open(fd):
 """
 
 
-def on_macos(program: str) -> list[str]:
+def on_macos(program):
     """Run `program`, and return the lines that it prints."""
     ran = subprocess.run(
         [sys.executable, "-c", IMITATION + dedent(program)],
@@ -62,7 +61,7 @@ def on_macos(program: str) -> list[str]:
     return ran.stdout.splitlines()
 
 
-def test_limit_of_open_files_is_raised_as_far_as_macos_allows() -> None:
+def test_limit_of_open_files_is_raised_as_far_as_macos_allows():
     (printed,) = on_macos("""
         _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
         real_set(resource.RLIMIT_NOFILE, (256, hard))
@@ -73,7 +72,7 @@ def test_limit_of_open_files_is_raised_as_far_as_macos_allows() -> None:
     assert soft >= (10_240 if hard < 0 else min(hard, 10_240))
 
 
-def test_forked_child_keeps_sockets_that_reuse_the_descriptors_of_a_closed_node() -> None:
+def test_forked_child_keeps_sockets_that_reuse_the_descriptors_of_a_closed_node():
     """Even one that has the descriptor and the address of the node's listener."""
     assert on_macos("""
         with SyncNode("tcp://127.0.0.1:*") as a, SyncNode(seeds=[a.endpoint]) as b:
@@ -86,8 +85,8 @@ def test_forked_child_keeps_sockets_that_reuse_the_descriptors_of_a_closed_node(
 
 
 @pytest.mark.slow
-def test_forked_child_closes_the_connections_of_its_nodes_and_no_other() -> None:
-    parent, child = on_macos("""
+def test_forked_child_closes_the_connections_and_selectors_of_its_nodes_and_no_other():
+    parent, *child = on_macos("""
         def tcp_sockets():
             found = []
             for fd in filter(is_open, range(3, 256)):
@@ -105,13 +104,15 @@ def test_forked_child_closes_the_connections_of_its_nodes_and_no_other() -> None
                     os.sched_yield()
                 b.publish("room", "the I/O thread has registered it", confirm=30)
                 in_child(lambda: tcp_sockets() == [mine.fileno()])
+                selector = core_of(a).transport.selector  # before its descriptor is reused
+                in_child(lambda: selector.get_map() is None)
                 assert b.publish("room", "the parent is not disturbed", confirm=30).complete
     """)
     assert int(parent) >= 6, "two listeners, and both ends of two links"
-    assert child == "True"
+    assert child == ["True", "True"]
 
 
-def test_connection_that_was_reset_is_not_mistaken_for_a_later_listener() -> None:
+def test_connection_that_was_reset_is_not_mistaken_for_a_later_listener():
     """Without its peer, an accepted connection has the address of the listener."""
     assert on_macos("""
         import select, struct
@@ -128,7 +129,7 @@ def test_connection_that_was_reset_is_not_mistaken_for_a_later_listener() -> Non
     """) == ["True"]
 
 
-def test_socket_of_the_application_keeps_its_blocking_mode_when_it_is_inspected() -> None:
+def test_socket_of_the_application_keeps_its_blocking_mode_when_it_is_inspected():
     """It may have the descriptor of a connection that ZeroMQ has closed."""
     assert on_macos("""
         from crdtpubsub._transport import fork
@@ -145,16 +146,7 @@ def test_socket_of_the_application_keeps_its_blocking_mode_when_it_is_inspected(
 
 
 @pytest.mark.slow
-def test_forked_child_closes_the_selector_before_its_descriptor_is_reused() -> None:
-    assert on_macos("""
-        with SyncNode() as node:
-            selector = core_of(node).transport.selector
-            in_child(lambda: selector.get_map() is None)
-    """) == ["True"]
-
-
-@pytest.mark.slow
-def test_paths_and_abstract_names_that_macos_lacks_are_explained() -> None:
+def test_paths_and_abstract_names_that_macos_lacks_are_explained():
     long, abstract, directory = on_macos("""
         Node("ipc:///" + "x" * 102)
         os.environ["CRDTPUBSUB_RUNTIME_DIR"] = "/" + "x" * 58  # for a path of 104 bytes
@@ -169,18 +161,20 @@ def test_paths_and_abstract_names_that_macos_lacks_are_explained() -> None:
     assert "longer than the 103 bytes" in directory
 
 
-def test_options_of_linux_are_not_set() -> None:
+def test_options_and_clock_of_linux_are_not_used():
+    """`CLOCK_MONOTONIC_RAW` is the clock that never steps back."""
     assert on_macos("""
+        import time
         from crdtpubsub._util import system
 
         with socket.create_server(("127.0.0.1", 0)) as listener:
             system.require_ttl(listener, 255)
             socket.create_connection(listener.getsockname(), timeout=30).close()
-            print("connected")
-    """) == ["connected"]
+        print(system.monotonic.args == (time.CLOCK_MONOTONIC_RAW,))
+    """) == ["True"]
 
 
-def test_node_with_a_full_backlog_is_dead_only_once_its_lock_is_free() -> None:
+def test_node_with_a_full_backlog_is_dead_only_once_its_lock_is_free():
     """The backlog of a paused node fills up with the connections of those that dial it."""
     assert on_macos("""
         import selectors
@@ -212,7 +206,7 @@ def test_node_with_a_full_backlog_is_dead_only_once_its_lock_is_free() -> None:
 
 
 @pytest.mark.parametrize(("status", "limit"), [(0, 2048), (-1, 10_240)])
-def test_limit_of_the_kernel_applies_although_a_higher_one_is_reported(status, limit) -> None:
+def test_limit_of_the_kernel_applies_although_a_higher_one_is_reported(status, limit):
     assert on_macos(f"""
         import ctypes
         from crdtpubsub._transport.options import free_files
@@ -227,12 +221,3 @@ def test_limit_of_the_kernel_applies_although_a_higher_one_is_reported(status, l
         with SyncNode() as node:
             print(*free_files(1), core_of(node).transport.links_max)
     """) == [f"{limit // 2 - 1} {(limit - 128) // 9}"]
-
-
-def test_clock_is_the_one_that_never_steps_back() -> None:
-    assert on_macos("""
-        import time
-        from crdtpubsub._util import system
-
-        print(system.monotonic.args == (time.CLOCK_MONOTONIC_RAW,))
-    """) == ["True"]
