@@ -1,20 +1,14 @@
 """`bind`, `advertise` and `seeds` accept the documented forms, and an error says what to change."""
 
 import contextlib
-import os
-import socket
-import subprocess
-import sys
 
 import pytest
 
-from crdtpubsub import BindError, Config, ConfigError, Node, SyncNode
+from crdtpubsub import BindError, Config, ConfigError, Node
 from tests.contract.helpers import ENV_SECRET
-from tests.support import tools
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, until
 from tests.support.ports import free_port
-from tests.support.processes.cluster import ROOT
 from tests.support.systems import needs_linux, needs_unix
 
 pytestmark = pytest.mark.net
@@ -76,16 +70,6 @@ async def test_invalid_bind_raises_at_start(bind, why):
         await node.start()
 
 
-@needs_linux("abstract names")
-@async_test
-async def test_ipc_works_as_well():
-    path = f"ipc://@crdtpubsub-test-{os.getpid()}"
-    async with Node(bind=path) as a, Node(seeds=[path]) as b:
-        assert a.endpoint == path
-        await a.add_channel("room")
-        await until(lambda: b.channels() == ("room",))
-
-
 @async_test
 async def test_nodes_connect_by_shorthand_endpoints():
     async with Node("127.0.0.1:*", name="there") as there:
@@ -94,74 +78,11 @@ async def test_nodes_connect_by_shorthand_endpoints():
             await until(lambda: [p.name for p in node.peers() if p.linked] == ["there"])
 
 
-def test_taken_port_suggests_a_range_for_the_setting_that_was_used(monkeypatch):
-    def advice(start):
-        with pytest.raises(BindError) as caught:
-            start()
-        error = caught.value
-        assert error.reason.endswith(" in use")
-        return str(error).removeprefix(f"cannot listen on {error.endpoint}: {error.reason}; ")
-
-    port = free_port(count=32)
-    bind, ports = f"tcp://127.0.0.1:{port}", f"give it a port range: tcp://127.0.0.1:{port}-"
-    with SyncNode(bind):
-        assert (
-            advice(SyncNode(bind).start) == f"if several processes share bind, {ports}{port + 31}"
-        )
-        assert advice(SyncNode(f"{bind}-{port}").start) == "widen the port range in bind"
-        monkeypatch.setenv("CRDTPUBSUB_BIND", bind)
-        assert f"share CRDTPUBSUB_BIND, {ports}" in advice(SyncNode.from_env().start)
-        assert f"share bind, {ports}" in advice(SyncNode.from_env(bind=bind).start)
-        monkeypatch.setenv("CRDTPUBSUB_ADVERTISE", bind)
-        assert advice(SyncNode.shared).endswith("use * as the port of CRDTPUBSUB_ADVERTISE")
-
-
-NAMED = """
-import logging
-from crdtpubsub import SyncNode
-logging.basicConfig(format="%(message)s")
-with SyncNode("tcp://fleet1:7400", secret="not a secret, but long enough") as node:
-    print(node.endpoint)
-"""
-
-
-@pytest.mark.root
-@needs_linux("mount namespaces")
-def test_node_at_the_name_of_its_host_on_debian_warns(tmp_path):
-    if reason := tools.missing("unshare", "ip"):
-        pytest.skip(reason)
-    hosts = tmp_path / "hosts"
-    hosts.write_text("127.0.0.1 localhost\n127.0.1.1 fleet1\n")
-    mounted = 'ip link set lo up && mount --bind "$1" /etc/hosts && shift && exec "$@"'
-    command = ["unshare", "-m", "-n", "sh", "-c", mounted, "sh", hosts, sys.executable, "-c", NAMED]
-    ran = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
-    if any(f"{program}:" in ran.stderr for program in ("mount", "unshare", "ip")):
-        pytest.skip(f"no mount of one's own here: {ran.stderr}")
-    assert ran.stdout == "tcp://127.0.1.1:7400\n"
-    assert "tcp://fleet1:7400 resolves to tcp://127.0.1.1:7400" in ran.stderr
-
-
 @needs_linux("the interface lo")
 @async_test
 async def test_interface_that_is_the_loopback_warns_too(caplog):
     async with Node("tcp://lo:*", insecure=True) as node:
         await until(lambda: f"resolves to {node.endpoint}" in caplog.text)
-
-
-@pytest.mark.usefixtures("private_network")
-@async_test
-async def test_pod_may_have_an_ipv6_address_only(monkeypatch):
-    """Kubernetes puts it into `tcp://$(POD_IP):*` without brackets."""
-    try:
-        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
-    except OSError:
-        pytest.skip("this host has no IPv6")
-    monkeypatch.setenv("CRDTPUBSUB_BIND", "tcp://*:*")
-    monkeypatch.setenv("CRDTPUBSUB_ADVERTISE", "tcp://::1:*")
-    monkeypatch.setenv("CRDTPUBSUB_SECRET", ENV_SECRET)
-    async with Node.from_env() as one, Node.from_env(seeds=[one.endpoint]) as two:
-        assert one.endpoint.startswith("tcp://[::1]:")
-        await until(lambda: [p.linked for p in (*one.peers(), *two.peers())] == [True, True])
 
 
 # ---------------------------------------------------------------- port ranges

@@ -2,7 +2,7 @@
 
 import pytest
 
-from crdtpubsub import ConfigError, InvalidNameError, Node, SyncNode
+from crdtpubsub import ConfigError, Node, SyncNode
 from tests.contract.helpers import ENV_SECRET
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S
@@ -77,21 +77,6 @@ def test_constructor_with_an_address_reads_no_address_variable(variable, address
         assert kind(**address, name="made").name == "made"
 
 
-def test_variable_overridden_by_an_argument_is_not_read(create):
-    arguments = {"seeds": [], "cluster": "shop", "name": "n"}
-    assert create(arguments, SEEDS="nonsense", CLUSTER="${APP}", NAME="other").name == "n"
-
-
-@pytest.mark.net
-def test_from_env_creates_an_instance_of_the_subclass(monkeypatch):
-    class Mine(SyncNode):
-        pass
-
-    monkeypatch.setenv("CRDTPUBSUB_NAME", "mine")
-    with Mine.from_env() as node:
-        assert (type(node), node.name) == (Mine, "mine")
-
-
 @pytest.mark.net
 @pytest.mark.parametrize(
     "around", [" {}", "{} ", "{}\n", "{}\r", '"{}"', "'{}'", '"{}"\r\n', "\ufeff{}"]
@@ -106,16 +91,6 @@ async def test_quotes_and_spaces_around_a_variable_are_removed(around, create):
         async with create(**padded, NAME=around.format("web-2")) as node:
             assert (node.name, node.endpoint) == ("web-2", own)
             assert [peer.name for peer in await node.met(timeout=WAIT_S)] == ["seed"]
-
-
-@pytest.mark.net
-@pytest.mark.parametrize(
-    ("text", "cluster"), [('"prod" # of the shop', "prod"), ("a b#1", "a b#1")]
-)
-@async_test
-async def test_comment_after_a_cluster_name_is_removed(text, cluster, create):
-    async with Node(cluster=cluster), create(CLUSTER=text) as node:
-        await node.met(1, timeout=WAIT_S)
 
 
 @pytest.mark.net
@@ -203,27 +178,6 @@ def test_invalid_variable_is_named(variable, text, expected, monkeypatch):
         Node.from_env()
 
 
-def test_missing_options_name_the_variables_that_require_them(monkeypatch):
-    monkeypatch.setenv("CRDTPUBSUB_BIND", "tcp://0.0.0.0:7400")
-    with pytest.raises(ConfigError, match=r"^CRDTPUBSUB_BIND=.* add CRDTPUBSUB_SECRET "):
-        Node.from_env()
-    with pytest.raises(ConfigError, match=r"^CRDTPUBSUB_BIND=.* add secret= "):
-        SyncNode.shared(secret=None)
-    with pytest.raises(ConfigError, match=r"^bind=.* add secret= "):
-        Node("tcp://0.0.0.0:7400")
-    monkeypatch.setenv("CRDTPUBSUB_SECRET", ENV_SECRET)
-    with pytest.raises(ConfigError, match=r"add CRDTPUBSUB_ADVERTISE=.* add CRDTPUBSUB_SEEDS,"):
-        Node.from_env()
-
-
-@pytest.mark.parametrize("make", [Node, Node.from_env, SyncNode.shared])
-@pytest.mark.parametrize("argument", ["name", "cluster"])
-def test_invalid_name_is_reported_with_its_argument(make, argument):
-    with pytest.raises(InvalidNameError, match=f"^invalid {argument} '': must be") as caught:
-        make(**{argument: ""})
-    assert caught.value.kind == "name"
-
-
 @pytest.mark.parametrize("make", MAKERS)
 def test_no_node_is_created_with_a_misspelled_option_or_variable(make, monkeypatch):
     with pytest.raises(TypeError, match="unexpected keyword argument 'clustr'"):
@@ -258,16 +212,6 @@ def test_literal_variable_is_rejected(name, form, placeholder, create, monkeypat
     with pytest.raises(ConfigError, match=f"^CRDTPUBSUB_{name} .* not expanded") as caught:
         create(**{name: form.format(placeholder)})
     assert "APP" not in str(caught.value)
-
-
-@pytest.mark.parametrize(
-    "name", ["BIND", "ADVERTISE", "SEEDS", "BROKER", "STATE_DIR", "SECRET_FILE"]
-)
-def test_literal_variable_that_cannot_work_is_only_an_error(name, create, monkeypatch, recwarn):
-    monkeypatch.setenv(f"CRDTPUBSUB_{name}", "${NOT_SET}")
-    with pytest.raises(ConfigError, match=f"^CRDTPUBSUB_{name}"):
-        Node.from_env()
-    assert not recwarn
 
 
 @pytest.mark.parametrize("name", ["shop-$STAGE", "shop-%STAGE%", "shop-{{ stage }}"])

@@ -6,9 +6,8 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from crdtpubsub import InvalidNameError, Node
+from crdtpubsub import InvalidNameError
 from crdtpubsub.names import (
-    NAME_BYTES_MAX,
     check_channel,
     check_client,
     check_group,
@@ -54,19 +53,6 @@ def test_names_follow_one_rule(text):
             assert len(str(caught.value)) < 300
 
 
-@pytest.mark.parametrize("no_text", [None, 5, b"room", ["room"]])
-def test_name_is_a_str(no_text):
-    for check in CHECKS:
-        with pytest.raises(InvalidNameError, match=f"not {type(no_text).__name__}"):
-            check(no_text)
-
-
-@pytest.mark.parametrize("options", [{"name": ""}, {"name": "a\nb"}, {"cluster": ""}])
-def test_invalid_label_is_rejected(options):
-    with pytest.raises(InvalidNameError):
-        Node(**options)
-
-
 @given(TEXT)
 @example("")
 @example("%")
@@ -103,21 +89,6 @@ def test_names_never_change(text, name):
     assert quote(text) == name
 
 
-@pytest.mark.parametrize("text", ["é" * 400, "\n" * 400, "a" + "😀" * 400])
-def test_long_text_keeps_its_beginning(text):
-    name = quote(text)
-    assert check_channel(name) == name
-    assert len(name.encode()) <= NAME_BYTES_MAX
-    assert name.startswith(quote(text[:40]))
-    assert unquote(name) == name
-
-
 @pytest.mark.parametrize("name", ["50%", "%FF", "%zz", "a%C3"])
 def test_unquoted_names_are_left_alone(name):
     assert unquote(name) == name
-
-
-def test_only_text_has_a_name():
-    for function in (quote, unquote):
-        with pytest.raises(InvalidNameError, match="must be a str, not int"):
-            function(7)

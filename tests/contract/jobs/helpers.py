@@ -5,15 +5,9 @@ from contextlib import asynccontextmanager, suppress
 
 import pytest
 
-from crdtpubsub import (
-    Config,
-    Lost,
-)
+from crdtpubsub import Config, Lost
 from tests.contract.setups import only_on
-from tests.support.nodes import (
-    WAIT_S,
-    until,
-)
+from tests.support.nodes import WAIT_S, until
 
 anywhere = pytest.mark.parametrize("at", [0, 1], ids=["local", "remote"])
 both_apis = only_on("mesh", "blocking", reason="only the API of the calling node matters")

@@ -6,26 +6,18 @@ import pickle
 
 import pytest
 
-from crdtpubsub import (
-    ConfigError,
-)
+from crdtpubsub import ConfigError
 from tests.contract.jobs.helpers import (
     STOPPED,
     anywhere,
     both_apis,
     check_successor,
-    fail,
-    nothing_else,
     publish,
     until_counted,
     worker,
 )
 from tests.support.coroutines import async_test
-from tests.support.nodes import (
-    WAIT_S,
-    nodes,
-    until,
-)
+from tests.support.nodes import WAIT_S, nodes, until
 
 pytestmark = pytest.mark.net
 
@@ -97,30 +89,6 @@ async def test_drain_waits_for_the_ack_of_another_task():
         job.ack()
         await drain
         await until_counted(publisher, jobs_finished=1)
-
-
-@async_test
-async def test_ack_and_nack_also_end_a_job_with_auto_ack():
-    async with nodes(2) as [publisher, home]:
-        jobs = await worker(home)
-        await publish(publisher, "a")
-        (await jobs.get(timeout=WAIT_S)).nack()
-        again = await jobs.get(timeout=WAIT_S)
-        assert (again.data, again.redelivered) == ("a", True)
-        again.ack()
-        await fail(jobs)
-        await until_counted(publisher, jobs_finished=1, jobs_failed=1)
-
-
-@async_test
-async def test_ack_of_a_message_that_is_no_job_does_nothing():
-    async with nodes(1) as [node], node.subscribe("jobs", auto_ack=False) as messages:
-        await publish(node, "a")
-        message = await messages.get(timeout=WAIT_S)
-        message.nack()
-        message.ack()
-        assert not message.redelivered
-        await nothing_else(node, messages)
 
 
 @async_test

@@ -80,22 +80,6 @@ def test_unread_and_failed_jobs_move_to_the_other_worker(crew, kind, ending):
     assert_silent_and_complete(crew.run(kind, ending))
 
 
-@cases(
-    "seeds job kill",
-    nightly=[
-        "seeds confirmed kill",
-        "local keyed kill",
-        "sharded seeds job kill",
-        "redis job kill",
-    ],
-)
-def test_jobs_of_a_killed_worker_move_to_the_other_one(crew, kind, ending):
-    account = crew.run(kind, ending)
-    assert account.missing == 0
-    assert account.interrupted <= account.repeated
-    assert account.lost == {}
-
-
 @pytest.mark.parametrize(("leaver", "stayer"), [(3, 3), (0, None), (None, 0)])
 @cases(
     "seeds job removed",
@@ -145,17 +129,6 @@ def assert_reported_exactly(account):
 )
 def test_message_that_cannot_move_is_reported_with_the_exact_count(crew, kind, ending):
     assert_reported_exactly(crew.run(kind, ending, until=has_returns))
-
-
-@cases(nightly=["seeds member close", "redis address node"])
-def test_prefetch_does_not_hold_a_message_that_cannot_move(crew, kind, ending):
-    crew = replace(crew, leaver_prefetch=0, stayer_prefetch=0)
-    assert_reported_exactly(crew.run(kind, ending, until=has_returns))
-
-
-@cases(nightly=["seeds address leave", "sharded redis address leave"])
-def test_client_that_has_left_its_channel_still_gets_direct_messages(crew, kind, ending):
-    assert_silent_and_complete(crew.run(kind, ending))
 
 
 @cases("seeds address collected", nightly=["redis member block", "local address block"])

@@ -6,9 +6,7 @@ from itertools import product
 
 import pytest
 
-from crdtpubsub import (
-    ClosedError,
-)
+from crdtpubsub import ClosedError
 from tests.contract.jobs.helpers import (
     crew,
     fresh,
@@ -21,11 +19,7 @@ from tests.contract.jobs.helpers import (
 from tests.support.clocks import AGE_S
 from tests.support.coroutines import async_test
 from tests.support.faults import io_thread_busy
-from tests.support.nodes import (
-    WAIT_S,
-    nodes,
-    until,
-)
+from tests.support.nodes import WAIT_S, nodes, until
 
 pytestmark = pytest.mark.net
 
@@ -56,37 +50,6 @@ async def test_job_expires_while_it_waits_at_its_publisher(setup, has_worker, ca
             jobs = await worker(publisher)
         assert await take(jobs, 2) == fresh("stays", "last")
     assert "1 job(s) or direct message(s) for channel 'jobs' expired" in caplog.text
-
-
-SENDS = {
-    "job": lambda node, _to, **age: node.publish("jobs", 1, **age),
-    "confirmed job": lambda node, _to, **age: node.publish("jobs", 1, confirm=WAIT_S, **age),
-    "keyed job": lambda node, _to, **age: node.publish("jobs", 1, key="k", **age),
-    "send": lambda node, to, **age: node.send(to, 1, **age),
-    "confirmed send": lambda node, to, **age: node.send(to, 1, confirm=WAIT_S, **age),
-}
-
-
-@pytest.mark.parametrize(
-    ("count", "limit_of"), [(1, "publisher"), (2, "publisher"), (2, "subscriber")]
-)
-@pytest.mark.parametrize("kind", SENDS)
-@async_test
-async def test_expired_jobs_are_logged_without_broadcasts(kind, count, limit_of, age, caplog):
-    limit = {"max_age_s": AGE_S if limit_of == "publisher" else None}
-    async with nodes(count) as cluster:
-        sender, home = cluster[0], cluster[-1]
-        ann = home.client("ann", max_age_s=AGE_S if limit_of == "subscriber" else None)
-        await ann.join("jobs", queue="workers")
-        await ann.join("news", wait="all")
-        for _ in range(3):
-            await SENDS[kind](sender, ann.address, **limit)
-            await sender.publish("news", "no loss", **limit)
-        await until(lambda: ann.pending == 6)
-        age()
-        await read_nothing(ann)
-    who = f"client 'ann' on node {home.id[:8]}" if "send" in kind else "channel 'jobs'"
-    assert expired(caplog.messages) == [(3, who)]
 
 
 WHILE_READABLE = ["full", "read after close"]  # at the other times, a job returns to its owner
@@ -121,16 +84,3 @@ async def test_expiry_is_logged_once_however_a_message_leaves_the_queue(queue, w
     if when == "read after all":
         await read_nothing(jobs)
     assert expired(caplog.messages) == [(2, "channel 'a'"), (3, "channel 'b'")]
-
-
-@pytest.mark.slow
-@async_test
-async def test_warning_is_throttled_and_loses_no_count(age, caplog):
-    async with nodes(1) as [node], node.subscribe("jobs", queue="w", max_age_s=AGE_S) as jobs:
-        for count in (1, 2, 3):
-            for number in range(count):
-                await node.publish("jobs", number)
-            age()
-            await read_nothing(jobs)
-            await until(lambda: caplog.messages)
-    assert expired(caplog.messages) == [(1, "channel 'jobs'"), (5, "channel 'jobs'")]

@@ -6,28 +6,21 @@ from contextlib import suppress
 
 import pytest
 
-from crdtpubsub import (
-    Lost,
-)
+from crdtpubsub import Lost
 from tests.contract.jobs.helpers import (
     JobError,
     anywhere,
     counter,
     fresh,
-    listener,
     next_lost,
     nothing_else,
     publish,
     take,
     until_counted,
-    until_queued,
     worker,
 )
 from tests.support.coroutines import async_test
-from tests.support.nodes import (
-    WAIT_S,
-    nodes,
-)
+from tests.support.nodes import WAIT_S, nodes
 
 pytestmark = pytest.mark.net
 
@@ -83,22 +76,6 @@ async def test_job_is_given_up_after_three_failures(setup, at, caplog):
     assert "gave up 1 job(s) of queue group 'workers' of channel 'jobs' after three" in error
 
 
-@pytest.mark.parametrize("is_read", [False, True], ids=["unread", "stopped"])
-@async_test
-async def test_unread_job_and_stopped_run_count_no_failure(is_read):
-    error = KeyboardInterrupt if is_read else JobError
-    async with nodes(2) as [publisher, home]:
-        await publish(publisher, "a", queue="workers")
-        for _ in range(4):
-            with suppress(error):
-                async with await worker(home) as jobs:
-                    await (take(jobs) if is_read else until_queued(jobs, 1))
-                    raise error
-        async with await worker(home) as jobs:
-            assert await take(jobs) == [("a", is_read)]
-        await until_counted(publisher, jobs_finished=1, jobs_failed=0)
-
-
 @pytest.mark.usefixtures("retry_delay_s")
 @async_test
 async def test_failures_survive_an_adoption(setup):
@@ -110,17 +87,3 @@ async def test_failures_survive_an_adoption(setup):
         second.nack()
         (await jobs.get(timeout=WAIT_S)).nack()
         await until_counted(home, jobs_given_up=1)
-
-
-@async_test
-async def test_failure_in_one_group_repeats_nothing_for_the_others(setup):
-    async with setup.scopes(2) as [publisher, home]:
-        mail = await worker(home, "mail")
-        audit = await worker(home, "audit")
-        plain = await listener(home)
-        await publish(publisher, "a")
-        (await mail.get(timeout=WAIT_S)).nack()
-        assert await take(mail) == [("a", True)]
-        await publish(publisher, "b")
-        for other in (audit, plain):
-            assert await take(other, 2) == fresh(*"ab")

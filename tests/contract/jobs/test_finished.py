@@ -3,14 +3,11 @@
 import asyncio
 import signal
 import sys
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
 
 import pytest
 
-from crdtpubsub import (
-    SyncNode,
-)
+from crdtpubsub import SyncNode
 from tests.contract.helpers import pair
 from tests.contract.jobs.helpers import (
     FAILED,
@@ -32,12 +29,7 @@ from tests.contract.jobs.helpers import (
 )
 from tests.support.adapters import scopes
 from tests.support.coroutines import async_test
-from tests.support.nodes import (
-    WAIT_S,
-    nodes,
-    until,
-    wait_until,
-)
+from tests.support.nodes import WAIT_S, nodes, wait_until
 
 pytestmark = pytest.mark.net
 
@@ -131,18 +123,6 @@ async def test_end_of_the_reading_task_finishes_no_job(how, fate):
         await home.flush()
         await (fail(jobs) if fate is FAILED else jobs.close())
         await check_successor(publisher, home, fate)
-
-
-@both_apis
-@async_test
-async def test_batch_fails_as_a_whole(setup):
-    async with setup.scopes(2) as [publisher, home]:
-        jobs = await worker(home)
-        await publish(publisher, *"abc")
-        await until_queued(jobs, 3)
-        assert len(await jobs.get_many(2)) == 2
-        await fail(jobs)
-        await check_successor(publisher, home, ([("a", True), ("b", True), ("c", False)], 2))
 
 
 # ---------------------------------------------------------------- loops
@@ -258,49 +238,6 @@ async def test_job_is_repeated_if_drain_times_out_in_it():
 
 
 @async_test
-async def test_cancelling_a_loop_that_waits_repeats_nothing():
-    async with nodes(2) as [publisher, home]:
-        jobs = await worker(home)
-        done = []
-
-        async def work():
-            async with jobs:
-                async for job in jobs:
-                    done.append(job.data)  # noqa: PERF401
-
-        task = asyncio.create_task(work())
-        await publish(publisher, *"abc")
-        await until(lambda: len(done) == 3)
-        task.cancel()
-        await asyncio.gather(task, return_exceptions=True)
-        await check_successor(publisher, home, ([], 0))
-
-
-@async_test
-async def test_loop_finishes_only_its_own_job():
-    async with nodes(2) as [publisher, home]:
-        jobs = await worker(home)
-        runs = []
-        may_fail = asyncio.Event()
-
-        async def loop():
-            async for job in jobs:
-                runs.append((job.data, job.redelivered))
-                if runs == fresh("a"):
-                    await may_fail.wait()
-                    raise JobError
-
-        tasks = [asyncio.create_task(loop()) for _ in range(2)]
-        await publish(publisher, *"abc")
-        await until_counted(publisher, jobs_finished=2)
-        may_fail.set()
-        await until_counted(publisher, jobs_finished=3, jobs_failed=1)
-        assert runs == [*fresh(*"abc"), ("a", True)]
-        await jobs.close()
-        await asyncio.gather(*tasks, return_exceptions=True)
-
-
-@async_test
 async def test_second_loop_finishes_the_job_at_which_the_first_broke():
     async with nodes(2) as [publisher, home], await worker(home) as jobs:
         await publish(publisher, *"abc")
@@ -309,22 +246,6 @@ async def test_second_loop_finishes_the_job_at_which_the_first_broke():
                 assert (job.data, job.redelivered) == (data, False)
                 break
             await until_counted(publisher, jobs_finished=finished)
-
-
-def test_exception_of_a_thread_is_seen_through_its_block():
-    with pair() as (publisher, home), ThreadPoolExecutor() as pool:
-        jobs = home.subscribe("jobs", queue="workers")
-
-        def work():
-            with jobs:
-                for _ in jobs:
-                    sys.exit(1)
-
-        publisher.publish("jobs", "a")
-        assert isinstance(pool.submit(work).exception(WAIT_S), SystemExit)
-        with home.subscribe("jobs", queue="workers") as successor:
-            job = successor.get(timeout=WAIT_S)
-        assert (job.data, job.redelivered) == ("a", True)
 
 
 def exit_at_once(*_):

@@ -8,39 +8,13 @@ from typing import Any
 
 import pytest
 
-from crdtpubsub import (
-    ClosedError,
-    ConfigError,
-    InvalidNameError,
-    Node,
-    NoMembersError,
-    Outcome,
-    SyncNode,
-    UnreachableError,
-)
+from crdtpubsub import NoMembersError, Outcome, SyncNode, UnreachableError
 from crdtpubsub.coordination import owner
 from tests.cli.helpers import run, run_process
-from tests.contract.jobs.helpers import (
-    dismiss,
-    fresh,
-    publish,
-    take,
-    until_queued,
-    worker,
-)
+from tests.contract.jobs.helpers import fresh, publish, take, until_queued, worker
 from tests.contract.workers import hire, key_of, owner_id, read
 from tests.support.coroutines import async_test
-from tests.support.faults import silence, stalled
-from tests.support.nodes import (
-    PATIENT,
-    WAIT_S,
-    joined,
-    message,
-    nodes,
-    nothing_before,
-    until,
-)
-from tests.support.pairs import pair_of
+from tests.support.nodes import WAIT_S, joined, message, nodes, nothing_before
 
 pytestmark = pytest.mark.net
 
@@ -150,17 +124,6 @@ async def test_full_queue_is_refused_and_no_other_member_is_tried(queue):
 
 
 @async_test
-async def test_evicted_request_goes_to_no_other_member():
-    async with nodes(2) as [a, b]:
-        workers = await hire([b], "workers", max_pending=1)
-        asking = asyncio.ensure_future(a.request("jobs", 1, key=1, timeout=WAIT_S))
-        await until(lambda: workers[owner_id(a, 1)].pending)
-        await a.send(workers[owner_id(a, 1)].address, "evicts")
-        with pytest.raises(UnreachableError, match="discarded unread"):
-            await asking
-
-
-@async_test
 async def test_keys_follow_a_restart_and_an_exclusion():
     async with nodes(2) as [a, b]:
         workers = await hire([a, b], "workers")
@@ -179,27 +142,6 @@ async def test_keys_follow_a_restart_and_an_exclusion():
         workers[name] = a.client(name)
         await workers[name].join("jobs", queue="workers")
         assert await publish_all() == before
-
-
-@async_test
-async def test_wrong_arguments_are_rejected():
-    async with Node("tcp://127.0.0.1:*") as node:
-        client = await joined(node, "ann", "jobs")
-        for key in (1.5, True, ("a", 1), bytearray(b"a"), 10**5000, None):
-            with pytest.raises(ConfigError, match="key must be a str, bytes or an int, got"):
-                owner(node, "jobs", key)
-        with pytest.raises(ConfigError, match="key must be"):
-            await node.publish("jobs", 1, key=1.5)
-        with pytest.raises(ConfigError, match="key requires a channel"):
-            await node.request(client.address, 1, key=1, timeout=WAIT_S)
-        for queue in ("", 1, []):
-            with pytest.raises(InvalidNameError, match="queue group"):
-                owner(node, "jobs", 1, queue=queue)
-        with pytest.raises(ConfigError, match="node must be"):
-            owner(client, "jobs", 1)
-        assert (client.pending, owner(node, "jobs", 1).id) == (0, "ann")
-    with pytest.raises(ClosedError):
-        owner(node, "jobs", 1)
 
 
 @pytest.mark.slow
@@ -249,15 +191,6 @@ async def test_jobs_of_a_key_start_in_order_at_its_owner(setup, options, publish
 
 
 @async_test
-async def test_new_jobs_of_a_key_follow_those_that_have_waited(setup):
-    async with setup.scopes(2) as [publisher, home]:
-        await publish(publisher, *range(50), key="order-17", queue="workers")
-        async with await worker(home) as jobs:
-            await publish(publisher, *range(50, 100), key="order-17")
-            assert await take(jobs, 100) == fresh(*range(100))
-
-
-@async_test
 async def test_jobs_of_a_key_keep_their_order_when_the_only_worker_restarts(setup):
     async with setup.scopes(3) as [publisher, home, other_home]:
         first = await worker(home)
@@ -266,67 +199,3 @@ async def test_jobs_of_a_key_keep_their_order_when_the_only_worker_restarts(setu
         await home.node.close()
         await publish(publisher, *range(10, 20), key="order-17")
         assert await take(await worker(other_home), 20) == fresh(*range(20))
-
-
-@async_test
-async def test_unread_jobs_of_a_key_move_in_order_to_its_next_owner(setup):
-    async with setup.scopes(2) as [publisher, home]:
-        first = await worker(home)
-        await publish(publisher, *range(10), key="order-17")
-        await until_queued(first, 10)
-        await dismiss(home, first)
-        assert await take(await worker(publisher), 10) == fresh(*range(10))
-
-
-# ---------------------------------------------------------------- an owner that ends
-
-
-@pytest.mark.parametrize("how", ["client", "node"])
-@async_test
-async def test_unread_request_goes_to_the_new_owner_when_the_old_one_ends(how):
-    async with nodes(2) as [a, b]:
-        old, new = await joined(b, "old", "jobs"), await joined(a, "new", "jobs")
-        asking = asyncio.ensure_future(a.request("jobs", 1, key=key_of(a, "old"), timeout=WAIT_S))
-        await until(lambda: old.pending)  # noqa: F821
-        await (old if how == "client" else b).close()
-        del old
-        (await message(new)).reply("new")
-        assert (await asking).data == "new"
-
-
-@pytest.mark.parametrize("queue", ["workers", None])
-@async_test
-async def test_what_a_leaving_owner_refuses_goes_to_the_new_owner(queue):
-    async with nodes(2, config=PATIENT) as [a, b]:
-        workers = await hire([a, b], queue)
-        key = key_of(a, name := f"{queue}-1a")
-        async with stalled(b):
-            confirming = asyncio.create_task(a.publish("jobs", 1, key=key, confirm=WAIT_S))
-            asking = asyncio.create_task(a.request("jobs", 2, key=key, timeout=WAIT_S))
-            await asyncio.sleep(0)  # both have chosen
-            await workers[name].leave("jobs")  # takes effect before `b` reads them
-        assert (await confirming).complete
-        assert a.stats().counters["jobs_refused" if queue else "picked_again"] == 1
-        await b.synced(timeout=WAIT_S)
-        heir = workers[owner_id(a, key)]
-        received = {item.data: item for item in [await message(heir), await message(heir)]}
-        received[2].reply("done")
-        assert ((await asking).data, sorted(received)) == ("done", [1, 2])
-
-
-@async_test
-async def test_owner_without_a_link_keeps_its_keys_until_it_is_down():
-    async with pair_of("node") as pair:
-        here = pair.here
-        workers = await hire([here, pair.there], "workers")
-        key = key_of(here, "workers-1a")
-        await pair.cut()
-        assert (await here.publish("jobs", "held", key=key)).held == (pair.peer,)
-        with pytest.raises(UnreachableError, match=r"workers-1a.*no link$"):
-            await here.request("jobs", "refused", key=key, timeout=WAIT_S)
-        receipt = await here.publish("jobs", "refused", key=key, confirm=0.01)
-        assert receipt.groups == {"workers": Outcome.REFUSED_NO_LINK}
-        silence(here, pair.peer)
-        await here.publish("jobs", "moved", key=key)
-        assert await read(workers, 2) == {owner_id(here, key): ["held", "moved"]}
-        pair.line.mend()

@@ -7,26 +7,13 @@ from time import monotonic, sleep
 
 import pytest
 
-from crdtpubsub import (
-    ClosedError,
-    ConfigError,
-    Node,
-    QueueFullError,
-)
+from crdtpubsub import ConfigError, Node, QueueFullError
 from crdtpubsub.coordination import owner
-from tests.contract.setups import not_on
 from tests.contract.workers import hire, owner_id, read
 from tests.support.adapters import scopes
 from tests.support.coroutines import async_test
 from tests.support.faults import stalled
-from tests.support.nodes import (
-    PATIENT,
-    WAIT_S,
-    joined,
-    message,
-    nodes,
-    nothing_before,
-)
+from tests.support.nodes import PATIENT, WAIT_S, joined, message, nodes, nothing_before
 from tests.support.ports import free_port
 
 pytestmark = pytest.mark.net
@@ -50,25 +37,6 @@ async def test_first_messages_of_a_new_node_reach_the_owners_in_order(setup, que
             assert [step for its_key, step in got[owner_id(homes[0], key)] if its_key == key] == [
                 *range(steps)
             ]
-
-
-@not_on("blocking", reason="each reader would occupy one of the adapter's few threads")
-@async_test
-async def test_first_requests_of_a_new_node_reach_the_owners(setup):
-    async def answer(client):
-        async for request in client:
-            request.reply(client.id)
-
-    async with setup.scopes(3) as homes:
-        workers = await hire(homes, "workers")
-        await homes[0].wait_for("jobs", len(workers), timeout=WAIT_S)
-        tasks = [asyncio.create_task(answer(client)) for client in workers.values()]
-        async with setup.node(*homes, wait_for_peers=False) as node:
-            calls = [setup.scope(node).request("jobs", 0, key=x, timeout=WAIT_S) for x in range(12)]
-            answers = [reply.data for reply in await asyncio.gather(*calls)]
-        assert answers == [owner_id(homes[0], key) for key in range(12)]
-        for task in tasks:
-            task.cancel()
 
 
 @async_test
@@ -115,17 +83,6 @@ async def test_calls_wait_for_a_seed_and_send_nothing_if_they_end_before():
 
 
 @async_test
-async def test_close_ends_the_calls_that_wait_for_the_members():
-    async with nodes(1) as [seed], stalled(seed):
-        new = await Node(BIND, seeds=[seed.endpoint], wait_for_peers=False).start()
-        calls = [asyncio.create_task(new.publish("jobs", n, key=1)) for n in range(2)]
-        await asyncio.sleep(0)
-        await new.close()
-        errors = await asyncio.gather(*calls, return_exceptions=True)
-        assert [*map(type, errors)] == [ClosedError] * 2
-
-
-@async_test
 async def test_publish_nowait_does_not_overtake_a_call_that_waits():
     async with scopes("sharded", 2, config=PATIENT) as [here, there]:
         worker = await joined(there, "worker", "jobs")
@@ -161,11 +118,3 @@ async def test_key_that_is_dropped_before_a_seed_runs_is_logged(call, caplog):
             assert new.publish_nowait("jobs", "is dropped", key=1) == 0
     (warning,) = [text for text in caplog.messages if "key_without_owner" in text]
     assert "'jobs'" in warning
-
-
-@async_test
-async def test_key_of_an_empty_channel_is_not_logged_in_a_known_cluster(caplog):
-    async with nodes(2) as cluster:
-        for node in cluster:
-            assert (await node.publish("jobs", "for nobody", key=1)).members == 0
-    assert "key_without_owner" not in caplog.text

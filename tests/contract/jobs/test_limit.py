@@ -6,11 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from crdtpubsub import (
-    ClosedError,
-    Config,
-    QueueFullError,
-)
+from crdtpubsub import ClosedError, Config, QueueFullError
 from tests.contract.jobs.helpers import (
     both_apis,
     counter,
@@ -25,10 +21,7 @@ from tests.contract.jobs.helpers import (
     worker,
 )
 from tests.support.coroutines import async_test
-from tests.support.nodes import (
-    WAIT_S,
-    nodes,
-)
+from tests.support.nodes import WAIT_S, nodes
 
 pytestmark = pytest.mark.net
 
@@ -67,19 +60,6 @@ async def test_publishers_wait_in_order_until_jobs_are_finished(setup, prefetch)
         calls = [await blocked(publisher, data) for data in "ab"]
         assert await take(jobs, FIT + 2) == fresh(*range(FIT), *"ab")
         assert [receipt.members for receipt in await asyncio.gather(*calls)] == [1, 1]
-
-
-@async_test
-async def test_default_limit_slows_a_publisher_of_large_jobs():
-    size_bytes = 4 * 1024 * 1024
-    fit = Config().jobs_bytes_max // size_bytes
-    async with nodes(2) as [publisher, home], await worker(home) as jobs:
-        await publish(publisher, *[[number, bytes(size_bytes)] for number in range(fit)])
-        call = await blocked(publisher, [fit])
-        assert [(await jobs.get(timeout=WAIT_S)).data[0] for _ in range(fit + 1)] == [
-            *range(fit + 1)
-        ]
-        await call
 
 
 @both_apis

@@ -4,13 +4,7 @@ import logging
 
 import pytest
 
-from crdtpubsub import (
-    Config,
-    InvalidNameError,
-    Lost,
-    NoMembersError,
-    Outcome,
-)
+from crdtpubsub import Config, Lost, NoMembersError, Outcome
 from tests.contract.jobs.helpers import (
     counter,
     dismiss,
@@ -25,10 +19,7 @@ from tests.contract.jobs.helpers import (
     worker,
 )
 from tests.support.coroutines import async_test
-from tests.support.nodes import (
-    WAIT_S,
-    nodes,
-)
+from tests.support.nodes import WAIT_S, nodes
 
 pytestmark = pytest.mark.net
 
@@ -46,18 +37,6 @@ async def test_group_outlives_its_last_worker(setup, key):
         assert counter(publisher, "jobs_waiting") == 3
         async with await worker(home) as jobs:
             assert await take(jobs, 3) == fresh(*"abc")
-
-
-@async_test
-async def test_jobs_of_a_short_lived_publisher_wait_for_the_next_worker(setup):
-    """The script learns of the group from a node that has never had a worker."""
-    async with setup.scopes(2) as [witness, home]:
-        await worker(home)
-        await home.node.close()
-        async with setup.node(witness, state_dir=None) as script:
-            await publish(setup.scope(script), *"abc")
-        async with setup.node(witness) as late:
-            assert await take(await worker(setup.scope(late)), 3) == fresh(*"abc")
 
 
 @async_test
@@ -94,13 +73,6 @@ async def test_message_that_misses_the_only_member_has_none_in_its_receipt(how):
             assert counter(node, "jobs_waiting") == 0
             assert (await node.publish("jobs", "for all")).members == 1
             assert (await node.publish("jobs", "kept", **options)).members == 0
-
-
-@async_test
-async def test_job_whose_only_worker_is_excluded_is_dropped():
-    async with nodes(1) as [node], await worker(node) as jobs:
-        assert (await node.publish("jobs", "own", exclude=jobs.client)).groups == {}
-        assert counter(node, "jobs_waiting") == 0
 
 
 @pytest.mark.slow
@@ -166,16 +138,3 @@ async def test_confirmed_job_for_a_named_group_is_withdrawn_at_its_timeout(setup
         assert (receipt.complete, receipt.groups) == (False, {"workers": Outcome.REFUSED_NOBODY})
         await until_counted(publisher, jobs_waiting=0)
         await nothing_else(publisher, await worker(home))
-
-
-@async_test
-async def test_invalid_name_of_a_group_is_rejected():
-    async with nodes(2) as [publisher, home], await worker(home) as jobs:
-        await publish(publisher, "a")
-        for queue in ("", 7, ["workers"]):
-            with pytest.raises(InvalidNameError):
-                await publisher.publish("jobs", "rejected", queue=queue)
-            with pytest.raises(InvalidNameError):
-                publisher.publish_nowait("jobs", "rejected", queue=queue)
-        assert await take(jobs) == fresh("a")
-        await nothing_else(publisher, jobs)

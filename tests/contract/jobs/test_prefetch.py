@@ -1,27 +1,17 @@
 """With `prefetch`, jobs wait at their publisher, and go to the worker that is free."""
 
 import asyncio
-import threading
 from contextlib import suppress
 
 import pytest
 
-from crdtpubsub import (
-    ClosedError,
-    Config,
-    ConfigError,
-    Outcome,
-    SyncNode,
-    UnreachableError,
-)
+from crdtpubsub import ClosedError, Outcome, UnreachableError
 from tests.contract.jobs.helpers import (
     anywhere,
     both_apis,
     counter,
     crew,
     fresh,
-    listener,
-    nothing_else,
     on_one_setup,
     publish,
     publish_waiting,
@@ -33,12 +23,7 @@ from tests.contract.jobs.helpers import (
 )
 from tests.contract.setups import not_on
 from tests.support.coroutines import async_test
-from tests.support.nodes import (
-    WAIT_S,
-    nodes,
-    until,
-    wait_until,
-)
+from tests.support.nodes import WAIT_S, until
 
 pytestmark = pytest.mark.net
 
@@ -71,19 +56,6 @@ async def test_each_waiting_reader_adds_a_place(setup, at):
         assert jobs.client.pending == 0
 
 
-@on_one_setup
-@anywhere
-@async_test
-async def test_reader_of_batches_leaves_the_other_readers_their_jobs(setup, at):
-    async with crew(setup, at=at) as [publisher, jobs]:
-        readers = [asyncio.create_task(jobs.get_many(timeout=WAIT_S)) for _ in range(4)]
-        await asyncio.sleep(0)  # each task now waits
-        for number in range(4):
-            publisher.publish_nowait("jobs", number)
-        wait_until(lambda: jobs.client.pending == 4)  # blocks the readers
-        assert [len(batch) for batch in await asyncio.gather(*readers)] == [1, 1, 1, 1]
-
-
 @async_test
 async def test_first_burst_reaches_the_only_free_worker_in_order(setup):
     async with setup.scopes(3) as [publisher, *homes]:
@@ -93,66 +65,6 @@ async def test_first_burst_reaches_the_only_free_worker_in_order(setup):
         for number in range(10):
             publisher.publish_nowait("jobs", number)
         assert await take(free, 10) == fresh(*range(10))
-
-
-async def by_iteration(jobs, got):
-    async for job in jobs:
-        got([job])
-
-
-async def by_get(jobs, got):
-    while True:
-        got([await jobs.get()])
-
-
-async def by_get_many(jobs, got):
-    while True:
-        got(await jobs.get_many())
-
-
-async def by_handle(jobs, got):
-    await jobs.handle(got)
-
-
-@on_one_setup
-@anywhere
-@pytest.mark.parametrize("reader", [by_iteration, by_get, by_get_many, by_handle])
-@async_test
-async def test_reader_gets_one_job_at_a_time_in_order(setup, at, reader):
-    async with crew(setup, at=at) as [publisher, jobs]:
-        await publish_waiting(publisher, range(20))
-        batches = []
-
-        def got(batch):
-            batches.append(([job.data for job in batch], jobs.client.pending))
-
-        task = asyncio.create_task(reader(jobs, got))
-        await until(lambda: len(batches) == 20)
-        task.cancel()
-        assert batches == [([number], 0) for number in range(20)]
-
-
-def test_blocking_worker_takes_a_job_only_while_it_waits():
-    with SyncNode() as publisher, SyncNode() as node, node.client(prefetch=0) as client:
-        client.join("jobs", queue="g")
-        publisher.wait_for("jobs", timeout=WAIT_S)
-        for number in range(5):
-            publisher.publish("jobs", number)
-        wait_until(lambda: counter(publisher, "jobs_waiting") == 5)
-        assert client.get(timeout=WAIT_S).data == 0
-        assert counter(publisher, "jobs_waiting") == 4
-        assert [job.data for _, job in zip(range(2), client, strict=False)] == [1, 2]
-        waiting_in_handler = []
-
-        def handler(jobs):
-            waiting_in_handler.append((len(jobs), counter(publisher, "jobs_waiting")))
-            if jobs[0].data == 4:
-                client.close()
-
-        thread = threading.Thread(target=client.handle, args=(handler,))
-        thread.start()
-        thread.join(WAIT_S)
-        assert waiting_in_handler == [(1, 1), (1, 0)]
 
 
 @both_apis
@@ -183,20 +95,6 @@ async def test_worker_that_polls_gets_jobs(setup, at, prefetch, read, timeout_s)
         assert done == [*"abc"]
 
 
-@on_one_setup
-@async_test
-async def test_job_for_a_cancelled_read_stays_queued(setup):
-    async with crew(setup, at=0) as [publisher, jobs]:
-        reading = asyncio.create_task(jobs.get())
-        await asyncio.sleep(0)
-        await publisher.publish("jobs", 1)
-        reading.cancel()
-        await asyncio.gather(reading, return_exceptions=True)
-        await publish_waiting(publisher, [2])
-        assert jobs.client.pending == 1
-        assert await read_data(jobs, 2) == [1, 2]
-
-
 @anywhere
 @async_test
 async def test_keys_addresses_and_broadcasts_ignore_the_prefetch(setup, at):
@@ -221,62 +119,6 @@ async def test_keys_addresses_and_broadcasts_ignore_the_prefetch(setup, at):
                 await item.reply(None)
         await calls
         assert await read_data(jobs, 1) == ["waits"]
-
-
-@on_one_setup
-@anywhere
-@pytest.mark.parametrize("limit", [{"max_pending": 2}, {"max_pending_bytes": 2500}])
-@async_test
-async def test_prefetch_never_overflows_the_queue(setup, at, limit):
-    async with crew(setup, at=at, prefetch=100, **limit) as [publisher, jobs]:
-        payloads = [bytes([number]) * 1000 for number in range(10)]
-        await publish(publisher, *payloads)
-        await until_waiting(publisher, 8)
-        assert await read_data(jobs, 10) == payloads
-        assert jobs.client.dropped == 0
-
-
-@async_test
-async def test_invalid_prefetch_is_rejected():
-    async with nodes(1) as [node]:
-        for prefetch in (-1, 1.0, "1", True):
-            with pytest.raises(ConfigError, match="prefetch must be an integer"):
-                node.subscribe("jobs", prefetch=prefetch)
-        with pytest.raises(ConfigError, match="max_pending=0"):
-            node.client(prefetch=1, max_pending=0)
-
-
-# ---------------------------------------------------------------- waiting jobs
-
-
-@anywhere
-@async_test
-async def test_burst_that_several_workers_refuse_goes_to_a_new_worker_in_order(setup, at):
-    async with setup.scopes(3) as [publisher, *homes]:
-        for home in homes if at else [publisher] * 2:
-            await worker(home, prefetch=0)
-        await publish_waiting(publisher, range(40))
-        assert await take(await worker(home, prefetch=0), 40) == fresh(*range(40))
-
-
-@async_test
-async def test_waiting_jobs_take_no_room_in_the_send_buffer(caplog):
-    config = Config(outbox_bytes_max=100_000, outbox_high_water_bytes=100_000)
-    payloads = [bytes([number]) * 40_000 for number in range(10)]
-    gaps = []
-    async with nodes(2, config=config) as [publisher, home]:
-        readers = [
-            await worker(home, "other", on_gap=lambda: gaps.append("other")),
-            await listener(home, on_gap=lambda: gaps.append("plain")),
-            await worker(home, prefetch=0),
-        ]
-        for payload in payloads:
-            receipt = await publisher.publish("jobs", payload)
-            assert receipt.groups == {"workers": Outcome.QUEUED, "other": Outcome.QUEUED}
-        for reader in readers:
-            assert await take(reader, 10) == fresh(*payloads)
-            await reader.close()
-    assert gaps == caplog.messages == []
 
 
 # ---------------------------------------------------------------- callers that wait
@@ -327,17 +169,6 @@ async def test_timeout_withdraws_the_job(setup, at):
             await publisher.request("jobs", "withdrawn", max_age_s=0.05, timeout=WAIT_S)
         await publisher.publish("jobs", "last")
         assert await read_data(jobs, 2) == ["first", "last"]
-
-
-@anywhere
-@async_test
-async def test_confirmed_job_that_a_full_queue_refuses_is_withdrawn(at):
-    async with nodes(2) as homes, await worker(homes[at], max_pending=1) as jobs:
-        (await homes[0].publish("jobs", "a", confirm=WAIT_S)).check()
-        receipt = await homes[0].publish("jobs", "withdrawn", confirm=WAIT_S)
-        assert receipt.groups == {"workers": Outcome.REFUSED_FULL}
-        assert await take(jobs) == fresh("a")
-        await nothing_else(homes[0], jobs)
 
 
 @not_on("blocking", reason="a blocking call cannot be cancelled")

@@ -10,8 +10,14 @@ from operator import call
 
 import pytest
 
-from tests.support.processes.drill import JOBS, Drill, Run, drain, end, paused, release
-from tests.support.processes.team import running_team
+from tests.support.processes.drill import JOBS, Drill, drain, end, paused, release
+from tests.support.processes.team import (
+    LONG,
+    running_team,
+    short_jobs,
+    wait_for_jobs,
+    wait_for_waiting_jobs,
+)
 from tests.support.processes.workers import QUICK
 
 pytestmark = [pytest.mark.net, pytest.mark.slow, pytest.mark.timeout(240)]
@@ -165,19 +171,27 @@ def test_paused_worker_adopts_nothing_and_drops_what_others_have_finished(drill)
     drill.assert_ran_once([*JOBS, len(JOBS)], but=interrupted)
 
 
-@locally_and_nightly_on("sharded seeds")
-def test_worker_that_wakes_alone_has_its_unread_jobs_as_redelivered(drill):
-    """No node is left to report that they are finished."""
-    drill.team.config = BRIEF_PATIENCE
-    sleeper, other = drill.start_with_backlog("sleeper", "other")
-    drill.publisher.ask("flush")
-    with paused(sleeper):
-        release(other)
-        drill.wait_until_finished(JOBS)
-        other.kill()
-        drill.publisher.kill()
-    drill.wait_for_counter("jobs_adopted", 1, sleeper)
-    release(sleeper)
-    drain(sleeper)
-    repeats = [runs[1] for runs in drill.runs().values() if len(runs) > 1]
-    assert {*repeats} == {Run("other", redelivered=True), Run("sleeper", redelivered=True)}
+# ---------------------------------------------------------------- workers with a prefetch
+
+
+@pytest.fixture(params=["seeds", "redis", pytest.param("sharded nats", marks=pytest.mark.nightly)])
+def team(request, tmp_path):
+    with running_team(tmp_path, request.param) as team:
+        yield team
+
+
+def test_killed_worker_loses_no_waiting_job(team):
+    """Over a broker, the victim is still listed when the later jobs are published."""
+    jobs = [*range(100)]
+    publisher = team.start("publisher")
+    survivor = team.start_busy_worker("survivor", publisher)
+    victim = team.start_busy_worker("victim", publisher)
+    publisher.ask("publish", jobs[:50])
+    wait_for_waiting_jobs(50, publisher)
+    victim.kill()
+    publisher.ask("publish", jobs[50:])
+    survivor.ask("release")
+    repeats = 0 if team.has_broker else 1  # over a broker, its job moves only after `resume_s`
+    begun = wait_for_jobs(1 + len(jobs) + repeats, survivor)
+    assert (short_jobs(begun), begun.count(LONG)) == (jobs, 1 + repeats)
+    assert team.warnings() == []

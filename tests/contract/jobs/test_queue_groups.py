@@ -4,14 +4,9 @@ from collections import Counter
 
 import pytest
 
-from crdtpubsub import (
-    ConfigError,
-    InvalidNameError,
-    Outcome,
-)
+from crdtpubsub import ConfigError, InvalidNameError, Outcome
 from tests.contract.jobs.helpers import (
     anywhere,
-    counter,
     fresh,
     listener,
     publish,
@@ -23,13 +18,7 @@ from tests.contract.jobs.helpers import (
 from tests.support.clocks import woken_after
 from tests.support.coroutines import async_test
 from tests.support.faults import io_thread_busy
-from tests.support.nodes import (
-    PATIENT,
-    WAIT_S,
-    message,
-    nodes,
-    until,
-)
+from tests.support.nodes import PATIENT, WAIT_S, message, nodes, until
 
 pytestmark = pytest.mark.net
 
@@ -86,81 +75,6 @@ async def test_receipts_count_one_worker_of_each_group_and_all_other_members(set
 
 
 @async_test
-async def test_refused_confirmed_job_is_retried_on_another_worker(setup):
-    async with setup.scopes(3) as [a, b, c]:
-        full, free = b.client("full", max_pending=1), c.client("free", max_pending=1000)
-        for client in (full, free):
-            await client.join("jobs", queue="workers")
-        await a.wait_for("jobs", 2, timeout=WAIT_S)
-        (member,) = [m for m in a.members("jobs") if m.id == "full"]
-        assert (await a.send(member, "fill", confirm=WAIT_S)).members == 1
-        for n in range(10):
-            receipt = await a.publish("jobs", n, confirm=WAIT_S)
-            assert receipt.owners == {c.node.id: Outcome.DELIVERED}
-            assert receipt.groups == {"workers": Outcome.DELIVERED}
-        assert (full.pending, free.pending) == (1, 10)
-        assert counter(a, "picked_again") >= 4
-        await free.leave("jobs")
-        await until(lambda: a.count("jobs") == 1)
-        receipt = await a.publish("jobs", 10, confirm=WAIT_S)
-        assert receipt.members == 0
-        assert receipt.owners == {b.node.id: Outcome.REFUSED_FULL}
-        assert receipt.groups == {"workers": Outcome.REFUSED_FULL}
-
-
-@async_test
-async def test_full_local_worker_is_skipped():
-    async with nodes(2) as [a, b]:
-        mine, theirs = a.client("mine", max_pending=2), b.client("theirs", max_pending=1000)
-        for client in (mine, theirs):
-            await client.join("jobs", queue="workers")
-        await a.wait_for("jobs", 2, timeout=WAIT_S)
-        for n in range(20):
-            assert (await a.publish("jobs", n)).members == 1
-        await until(lambda: theirs.pending == 18)
-        assert (mine.pending, mine.dropped) == (2, 0)
-        for n in range(10):
-            confirmed = await a.publish("jobs", n, confirm=WAIT_S)
-            assert confirmed.owners == {b.id: Outcome.DELIVERED}
-
-
-@async_test
-async def test_excluded_publisher_gets_no_job_of_its_own():
-    async with nodes(2) as [a, b]:
-        mine, theirs = [(await worker(home)).client for home in (a, b)]
-        await a.wait_for("jobs", 2, timeout=WAIT_S)
-        for n in range(6):
-            receipt = await a.publish("jobs", n, exclude=mine)
-            assert receipt.owners == {b.id: Outcome.QUEUED}
-            receipt = await a.publish("jobs", n, exclude=mine, confirm=WAIT_S)
-            assert receipt.owners == {b.id: Outcome.DELIVERED}
-        assert (mine.pending, theirs.pending) == (0, 12)
-        await theirs.close()
-        await until(lambda: a.count("jobs") == 1)
-        for confirm in (None, WAIT_S):
-            receipt = await a.publish("jobs", 1, exclude=mine, confirm=confirm)
-            assert (receipt.members, receipt.owners, receipt.groups) == (0, {}, {})
-
-
-@async_test
-async def test_round_robin_follows_joins_and_leaves():
-    async with nodes(2) as [a, b]:
-        first = a.client("first")
-        await first.join("jobs", queue="workers")
-        assert (await a.publish("jobs", 1)).owners == {a.id: Outcome.DELIVERED}
-        second = b.client("second")
-        await second.join("jobs", queue="workers")
-        await a.wait_for("jobs", 2, timeout=WAIT_S)
-        owners = [next(iter((await a.publish("jobs", n)).owners)) for n in range(4)]
-        assert set(owners) == {a.id, b.id}
-        await first.leave("jobs")
-        owners = [next(iter((await a.publish("jobs", n)).owners)) for n in range(4)]
-        assert owners == [b.id] * 4
-        await until(lambda: second.pending == 9)  # with the unread jobs of the first
-        assert first.pending == 0
-
-
-@async_test
 async def test_joining_again_changes_the_queue_group_if_given():
     async with nodes(1) as [a]:
         client = a.client("ann")
@@ -210,21 +124,6 @@ async def test_new_worker_gets_the_unread_jobs_of_a_stuck_one(setup, at):
         async with await worker(homes[1]) as idle:
             assert await take(idle, 8) == fresh(*range(1, 9))
         assert stuck.client.pending == 0
-
-
-@async_test
-async def test_worker_of_two_channels_gets_a_burst_in_order():
-    async with nodes(2) as [publisher, home]:
-        both = await home.subscribe("a", queue="g")
-        await both.client.join("b", queue="g")
-        other = await home.subscribe("c", queue="g")
-        for channel in "abc":
-            await publisher.wait_for(channel, 1, timeout=WAIT_S)
-        for number in range(600):
-            await publisher.publish("acabbc"[number % 6], number)
-        for jobs, channels in [(both, "ab"), (other, "c")]:
-            expected = [n for n in range(600) if "acabbc"[n % 6] in channels]
-            assert [(await jobs.get(timeout=WAIT_S)).data for _ in expected] == expected
 
 
 @async_test

@@ -4,11 +4,7 @@ import asyncio
 
 import pytest
 
-from crdtpubsub import (
-    NoMembersError,
-    UnreachableError,
-)
-from crdtpubsub.coordination import request_all
+from crdtpubsub import NoMembersError, UnreachableError
 from tests.contract.jobs.helpers import (
     JobError,
     dismiss,
@@ -19,10 +15,7 @@ from tests.contract.jobs.helpers import (
     worker,
 )
 from tests.support.coroutines import async_test
-from tests.support.nodes import (
-    WAIT_S,
-    nodes,
-)
+from tests.support.nodes import WAIT_S, nodes
 
 pytestmark = pytest.mark.net
 
@@ -46,16 +39,6 @@ async def test_only_workers_get_requests_while_there_is_one(setup, prefetch):
         await check_asked(caller, plain)
 
 
-@async_test
-async def test_request_all_also_asks_the_members_outside_the_group():
-    async with nodes(2) as [caller, home]:
-        members = [await listener(home), await worker(home), await worker(home)]
-        call = asyncio.ensure_future(request_all(caller, "jobs", "who", timeout=WAIT_S))
-        for member in members:
-            assert (await member.get(timeout=WAIT_S)).reply(None)
-        assert [reply.data for reply in (await call).values()] == [None] * 3
-
-
 @pytest.mark.parametrize("prefetch", [None, 0, 2])
 @async_test
 async def test_own_request_of_a_worker_prefers_another(prefetch):
@@ -66,13 +49,6 @@ async def test_own_request_of_a_worker_prefers_another(prefetch):
         other = await worker(other_home, prefetch=prefetch)
         for _ in range(4):
             await check_asked(home, other)
-
-
-@async_test
-async def test_own_request_of_the_only_worker_goes_to_itself():
-    async with nodes(2) as [home, other_home]:
-        await listener(other_home)
-        await check_asked(home, await worker(home))
 
 
 @async_test

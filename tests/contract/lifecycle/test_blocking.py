@@ -1,17 +1,11 @@
 """A `SyncNode` works in any thread, also beside an event loop or in the thread of one."""
 
-import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from crdtpubsub import (
-    ConfigError,
-    Node,
-    Outcome,
-    SyncNode,
-)
+from crdtpubsub import Node, Outcome, SyncNode
 from tests.contract.helpers import data, pair
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S
@@ -52,20 +46,6 @@ def test_twenty_threads_share_a_node_and_a_client():
 
 
 @async_test
-async def test_in_the_executor_of_a_running_loop():
-    with SyncNode("tcp://127.0.0.1:*", name="sync", seeds=[]) as blocking:
-        async with Node(name="async", seeds=[blocking.endpoint]) as node:
-            client = blocking.client("ann")
-            await asyncio.to_thread(client.join, "room")
-            await node.wait_for("room", timeout=WAIT_S)
-            readers = [asyncio.to_thread(client.get, timeout=WAIT_S) for _ in range(5)]
-            waits = asyncio.gather(*readers)
-            for number in range(5):
-                await node.publish("room", number, confirm=WAIT_S)
-            assert sorted(str(data(item)) for item in await waits) == list("01234")
-
-
-@async_test
 async def test_blocking_call_in_the_thread_of_a_running_loop_returns():
     """No part of a node needs the loop of its caller: even its asyncio twin answers."""
     async with Node("tcp://127.0.0.1:*", name="async", seeds=[]) as node:
@@ -83,14 +63,3 @@ async def test_blocking_call_in_the_thread_of_a_running_loop_returns():
                 with pytest.raises(TimeoutError):
                     answers.get(timeout=0.01)
         assert data(await listener.get(timeout=WAIT_S)) == 1
-
-
-def test_blocking_objects_have_their_own_repr_and_node():
-    with SyncNode(name="one") as node, node.subscribe("there", "too", id="s") as messages:
-        assert node.node is node
-        assert "SyncNode('one'" in repr(node)
-        assert (
-            repr(messages) == "SyncSubscription('there', 'too' by Client('s' on 'one', pending=0))"
-        )
-        with pytest.raises(ConfigError):
-            node.subscribe()

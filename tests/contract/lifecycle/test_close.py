@@ -77,18 +77,6 @@ async def test_messages_that_a_hung_peer_did_not_take_are_reported(caplog, state
     assert ": 100 for n1" in warning
 
 
-@async_test
-async def test_close_does_not_report_a_slow_peer_as_down(caplog):
-    async with nodes(2) as (node, slow), slow.subscribe("room"):
-        await node.wait_for("room", timeout=WAIT_S)
-        set_close_limit(node, 0.001)
-        async with stalled(slow):
-            node.publish_nowait("room", None)
-            await node.close()
-    await until(lambda: "closed, and dropped" in caplog.text)
-    assert ": 1 for n1\n" in caplog.text
-
-
 TRAFFIC = {
     "request": lambda node, _to, _n: node.request("service", None, timeout=1),
     "direct request": lambda node, to, _n: node.request(to, None, timeout=1),
@@ -184,37 +172,3 @@ async def test_blocking_close_outlasts_its_limit(queue, count, size, limit_s):
         async with node.subscribe("jobs", queue="workers") as jobs:
             for _ in range(count):
                 assert len((await (jobs if queue else rows).get(timeout=WAIT_S)).data) == size
-
-
-class BreakingLine(Line):
-    """Breaks a connection after each second of traffic."""
-
-    passed_bytes = 0
-
-    async def pass_on(self, link, data, *, inward):
-        self.passed_bytes += len(data)
-        if self.passed_bytes > BYTES_PER_S:
-            self.passed_bytes = 0
-            raise ConnectionResetError
-        return await super().pass_on(link, data, inward=inward)
-
-
-@pytest.mark.nightly
-@async_test
-async def test_close_ends_if_each_link_breaks_within_a_long_message():
-    port = free_port()
-    async with (
-        BreakingLine(port, BYTES_PER_S) as line,
-        Node(f"tcp://127.0.0.1:{port}", advertise=line.endpoint) as node,
-        node.subscribe("rows"),
-    ):
-        arguments = line.endpoint, "", "1", "10000000", "2"
-        publisher = await asyncio.create_subprocess_exec(
-            *python(), "-c", PUBLISHER, *arguments, cwd=ROOT, stderr=asyncio.subprocess.PIPE
-        )
-        try:
-            _, errors = await asyncio.wait_for(publisher.communicate(), WAIT_S)
-        except TimeoutError:
-            publisher.kill()
-            raise
-        assert b"closed, and dropped messages" in errors

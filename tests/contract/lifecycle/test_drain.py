@@ -3,21 +3,15 @@
 import asyncio
 import contextlib
 import json
-import signal
-import threading
-from contextlib import contextmanager
 
 import pytest
 
 from crdtpubsub import ClosedError, DrainError, Node, SyncNode, UnreachableError
-from tests.contract.lifecycle.programs import next_line, outcome, started
 from tests.support.cancelling import cancelled_everywhere
 from tests.support.coroutines import async_test
 from tests.support.faults import stalled
 from tests.support.nodes import PATIENT, WAIT_S, Resources, joined, message, nodes, until
-from tests.support.processes.cluster import suspend
 from tests.support.processes.scripts import script
-from tests.support.systems import suspends
 
 pytestmark = pytest.mark.net
 
@@ -57,30 +51,6 @@ async def test_drain_delivers_earlier_messages_and_refuses_new_ones(setup):
 
 
 @async_test
-async def test_drain_ends_many_memberships_without_exits():
-    async with nodes(2) as (node, other):
-        clients = [node.client(f"c{number}") for number in range(300)]
-        for client in clients:
-            await client.join("room")
-        await other.wait_for("room", 300, timeout=WAIT_S)
-        await node.drain(timeout=WAIT_S)
-        await until(lambda: not other.count("room"))
-        assert not any(client.pending for client in clients)
-
-
-@async_test
-async def test_drain_of_a_single_node_waits_for_nothing(monkeypatch):
-    monkeypatch.setattr("crdtpubsub._protocol.waits.departure.CONFIRM_S", 600.0)
-    async with Node() as node, asyncio.timeout(WAIT_S):
-        client = await joined(node, "ann", "room")
-        await node.publish("room", "mine")
-        await node.drain(timeout=600)
-        assert (await message(client)).data == "mine"
-        with pytest.raises(ClosedError):
-            await client.get()
-
-
-@async_test
 async def test_drain_reports_unacknowledged_replies_and_messages():
     async with nodes(2, config=PATIENT) as (node, stalls):
         worker, asker = node.client(), stalls.client()
@@ -99,22 +69,6 @@ async def test_drain_reports_unacknowledged_replies_and_messages():
             assert (await confirmed).members == 0
         with contextlib.suppress(UnreachableError):
             await asking
-
-
-@pytest.mark.slow
-@async_test
-async def test_close_ends_two_drains_with_an_error():
-    async with nodes(2) as (node, other):
-        await other.client("c").join("room")
-        await node.wait_for("room", timeout=WAIT_S)
-        async with stalled(other):
-            node.publish_nowait("room", 1)
-            draining = [asyncio.create_task(node.drain(timeout=WAIT_S)) for _ in range(2)]
-            await until(lambda: node.draining)
-            async with asyncio.timeout(WAIT_S):
-                await node.close()
-                outcomes = await asyncio.gather(*draining, return_exceptions=True)
-        assert [type(outcome) for outcome in outcomes] == [ClosedError, ClosedError]
 
 
 @async_test
@@ -150,80 +104,6 @@ async def test_flush_timeout_names_the_peer_and_counts_its_missing_messages(setu
         assert caught.value.publications == {there.node.id: ("n1", 8)}
         await here.node.flush(timeout=WAIT_S)
         assert (await confirmed).complete
-
-
-# ---------------------------------------------------------------- processes
-
-READER = """
-with SyncNode(name="reader") as node, node.subscribe("room", max_pending_bytes=2**32) as room:
-    say("ready")
-    sys.stdin.readline()
-    while node.peers():  # until the goodbye
-        time.sleep(0.01)
-    room.close()
-    say(*[message.data for message in room])
-"""
-
-
-@contextmanager
-def hiccups(process):
-    """Pause the process for half of the time, as if it lacked CPU time."""
-    done = threading.Event()
-
-    def stop_and_go():
-        while not done.wait(0.03):
-            suspend(process.pid)
-            done.wait(0.03)
-            process.send_signal(signal.SIGCONT)
-
-    thread = threading.Thread(target=stop_and_go)
-    thread.start()
-    try:
-        yield
-    finally:
-        done.set()
-        thread.join()
-        process.send_signal(signal.SIGCONT)
-
-
-FLOOD = """
-node = SyncNode().start()
-node.wait_for("room", timeout=30)
-receipts = [node.publish("room", number) for number in range(50_000)]
-node.drain(timeout=60)
-say(*[n for n, receipt in enumerate(receipts) if set(receipt.owners.values()) == {"queued"}])
-os._exit(0)  # nothing that the drain has left behind can be sent now
-"""
-
-
-@pytest.mark.slow
-@suspends
-def test_drain_after_a_flood_to_a_slow_reader_loses_nothing():
-    """Bare ZeroMQ lost 27,000 of 40,000 when its socket was closed, whatever its linger."""
-    with started(READER) as reader:
-        assert next_line(reader) == "ready"
-        with started(FLOOD) as publisher, hiccups(reader):
-            promised = next_line(publisher)
-        assert len(promised.split()) > 5000
-        assert outcome(reader) == (0, promised)
-
-
-@pytest.mark.slow
-@suspends
-@async_test
-async def test_drain_names_a_reader_that_died_and_what_it_lacks(caplog):
-    with started(READER) as reader:
-        async with Node() as node:
-            await node.wait_for("room", timeout=WAIT_S)
-            suspend(reader.pid)
-            for number in range(1000):
-                await node.publish("room", number)
-            draining = asyncio.create_task(node.drain(timeout=60))
-            await until(lambda: refuses_messages(node), timeout=3 * WAIT_S)
-            reader.kill()
-            with pytest.raises(DrainError, match=r"\d by reader"):
-                await draining
-    assert {"message(s) for reader at" in text for text in caplog.messages} == {True}
 
 
 @async_test

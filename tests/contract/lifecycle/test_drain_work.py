@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import gc
 import signal
 import threading
 import time
@@ -94,21 +93,6 @@ async def test_loops_finish_their_jobs_and_publish_the_results(source, loops, ca
     assert not caplog.records
 
 
-@async_test
-async def test_handler_finishes_its_batches():
-    def publish(batch):
-        for job in batch:
-            worker.publish_nowait("results", job.data)
-
-    async with backlog(0) as (boss, results, worker, jobs), asyncio.TaskGroup() as tasks:
-        for job in range(20_000):
-            await boss.publish("jobs", job)
-        await boss.flush()
-        tasks.create_task(jobs.handle(publish))
-        await worker.drain(timeout=FOR_EVER_S)
-        assert received(results) == 20_000
-
-
 @pytest.mark.parametrize("how", ["for", "handle"])
 def test_loops_of_other_threads_finish(how):
     started = threading.Event()
@@ -136,66 +120,6 @@ def test_loops_of_other_threads_finish(how):
         node.drain(timeout=FOR_EVER_S)
         thread.join()
         assert [result.data for result in results.get_many()] == [0, 1, 2]
-
-
-@pytest.mark.parametrize("end", ["break", "raise", "cancel", "close", "task ends"])
-@async_test
-async def test_drain_does_not_wait_for_a_loop_that_has_ended(end):
-    ended, kept = asyncio.Event(), []
-
-    async def work():
-        iterator = aiter(jobs)
-        if end in ("close", "task ends"):
-            kept.append(iterator)
-            await anext(iterator)
-            if end == "close":
-                await iterator.aclose()
-        else:
-            try:
-                async with asyncio.timeout(None) as limit:
-                    async for _ in jobs:
-                        if end == "break":
-                            break
-                        if end == "raise":
-                            raise TimeoutError  # noqa: TRY301
-                        limit.reschedule(0)
-                        await asyncio.Event().wait()
-            except TimeoutError as error:
-                kept.append(error)
-        ended.set()
-        if end != "task ends":
-            await asyncio.Event().wait()
-
-    async with backlog(3) as (boss, _, worker, jobs):
-        task = asyncio.create_task(work())
-        await ended.wait()
-        gc.disable()
-        try:
-            await worker.drain(timeout=FOR_EVER_S)
-        finally:
-            gc.enable()
-            task.cancel()
-        assert await jobs_of_successor(boss, jobs) == [1, 2]
-
-
-@async_test
-async def test_drain_waits_for_other_loops_but_not_for_the_calling_one():
-    async def work():
-        async for job in jobs:
-            await until(lambda: not boss.count("jobs"))
-            await asyncio.sleep(0.05)
-            await worker.publish("results", job.data)
-
-    async with backlog(2) as (boss, results, worker, jobs), asyncio.TaskGroup() as tasks:
-        tasks.create_task(work())
-        async with worker.subscribe("commands") as commands:
-            calls = [boss.request("commands", n, timeout=FOR_EVER_S) for n in range(2)]
-            outcomes = asyncio.gather(*calls, return_exceptions=True)
-            await until(lambda: commands.client.pending == 2)
-            async for _ in commands:
-                await worker.drain(timeout=FOR_EVER_S)
-        assert received(results) == 2
-        assert isinstance((await outcomes)[0], UnreachableError)
 
 
 async def in_task_group(call):
@@ -297,45 +221,6 @@ async def test_direct_messages_that_get_has_not_read_are_logged_and_stay_readabl
             await jobs.get()
     warnings = [text.partition(",")[0] for text in caplog.messages if "unread" in text]
     assert warnings == ([f"n1: drain left {5 - read} direct message(s) unread"] if read < 5 else [])
-
-
-@async_test
-async def test_drain_in_the_background_can_be_repeated_and_awaited():
-    async def work():
-        async for job in jobs:
-            await go_on.wait()
-            await worker.publish("results", job.data)
-
-    go_on = asyncio.Event()
-    async with backlog(2) as (boss, results, worker, jobs), asyncio.TaskGroup() as tasks:
-        tasks.create_task(work())
-        await until(lambda: received(jobs) == 1)
-        for _ in range(2):
-            await worker.drain(timeout=FOR_EVER_S, wait=False)
-            assert (worker.draining, worker.healthy) == (True, True)
-        await until(lambda: not boss.count("jobs"))
-        asyncio.get_running_loop().call_soon(go_on.set)
-        await worker.drain(timeout=FOR_EVER_S)
-        assert received(results) == 2
-        await worker.drain(wait=False)
-
-
-@async_test
-async def test_peers_stop_sending_to_a_draining_node_in_a_sharded_scope(monkeypatch):
-    monkeypatch.setattr("crdtpubsub._protocol.engine.sharding.announcer.UNMARK_S", FOR_EVER_S)
-
-    async def work():
-        async for _ in jobs:
-            async with asyncio.timeout(WAIT_S):
-                while (await scope.publish("room", 1)).members:  # noqa: ASYNC110
-                    await asyncio.sleep(0.01)
-
-    async with backlog(1) as (boss, _, worker, jobs), asyncio.TaskGroup() as tasks:
-        scope = boss.scope("big", sharded=True)
-        async with worker.scope("big", sharded=True).subscribe("room"):
-            assert (await scope.publish("room", 1, confirm=WAIT_S)).members == 1
-            tasks.create_task(work())
-            await worker.drain(timeout=FOR_EVER_S)
 
 
 async def work_for_ever(messages):

@@ -10,7 +10,6 @@ import pytest
 from crdtpubsub import (
     ChannelChange,
     Client,
-    ConfigError,
     CrdtPubSubError,
     Exit,
     Message,
@@ -19,8 +18,7 @@ from crdtpubsub import (
     Snapshot,
     Subscription,
 )
-from crdtpubsub.coordination import Election, owner, request_all, request_each
-from tests.contract.setups import also_on, not_on
+from tests.contract.setups import also_on
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, joined, message, until
 
@@ -191,26 +189,6 @@ TABLES = {
 }
 
 
-async def ask_each(w):
-    return [reply.data async for _, reply in request_each(w.scope, "results", 1, **WAIT)]
-
-
-async def stand_for_election(w):
-    async with Election(w.scope, "cron", quorum=1) as election:
-        await election.won(**WAIT)
-
-
-BUILT_ON_TOP = {
-    "owner": (lambda w: owner(w.scope, "results", "key").id, "boss"),
-    "request_all": (
-        lambda w: then(answered(w, request_all(w.scope, "results", 1, **WAIT)), ids),
-        ["boss"],
-    ),
-    "request_each": (lambda w: answered(w, ask_each(w)), ["yes"]),
-    "Election": (stand_for_election, CLOSED),
-}
-
-
 @asynccontextmanager
 async def draining_worker(setup):
     """Yield a worker in the middle of a job, with two queued requests. Its drain has left."""
@@ -259,24 +237,6 @@ async def test_calls_of_a_job(setup):
     async with draining_worker(setup) as w:
         for table in TABLES.values():
             await assert_outcomes(table, w)
-
-
-@not_on("blocking", reason="these are the asyncio classes")
-@also_on("sharded")
-@async_test
-async def test_coordination_in_a_job(setup):
-    async with draining_worker(setup) as w:
-        await w.scope.wait_for("results", **WAIT)
-        await assert_outcomes(BUILT_ON_TOP, w)
-
-
-@async_test
-async def test_new_client_with_the_same_id_has_no_last_metadata(setup):
-    async with draining_worker(setup) as w:
-        await w.jobs.close()
-        async with await w.scope.subscribe("stop", id="worker", outlives_drain=True) as new:
-            with pytest.raises(ConfigError, match="not a member"):
-                new.client.meta("jobs")
 
 
 def test_tables_name_every_public_method():

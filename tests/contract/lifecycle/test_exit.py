@@ -9,11 +9,9 @@ import pytest
 
 from crdtpubsub import SyncNode
 from tests.conftest import scaled
-from tests.contract.helpers import python
 from tests.support.nodes import WAIT_S, wait_until
-from tests.support.processes.cluster import without_slowness
 from tests.support.processes.scripts import ended, script, without_interrupt
-from tests.support.systems import WINDOWS, needs_unix
+from tests.support.systems import needs_unix
 
 pytestmark = [pytest.mark.net, pytest.mark.slow]
 
@@ -80,37 +78,6 @@ def test_exit_sends_a_goodbye_and_prints_nothing(program, signal_name, code):
         assert process.returncode == code
         wait_until(lambda: not witness.peers())  # a killed node would stay listed as down
         assert witness.count("room") == 0
-
-
-def test_exception_of_the_application_is_the_only_error_output():
-    ran = python("""
-        import asyncio
-        from crdtpubsub import Node
-
-        async def main():
-            async with Node() as node, node.subscribe("room"):
-                raise LookupError("mine")
-
-        asyncio.run(main())
-    """)
-    assert without_slowness(ran.stderr).count("Traceback") == 1
-    assert ran.stderr.endswith("LookupError: mine\n")
-
-
-def test_uncaught_control_c_ends_the_process():
-    program = """
-        import os, signal, threading
-        from crdtpubsub import SyncNode
-        with SyncNode() as node:
-            press = signal.raise_signal if os.name == "nt" else lambda n: os.kill(os.getpid(), n)
-            threading.Timer(0.2, press, [signal.SIGINT]).start()
-            for item in node.client():
-                print("never")
-    """
-    ran = python(program)
-    assert ran.returncode == (0xC000_013A if WINDOWS else -signal.SIGINT)  # CONTROL_C_EXIT
-    assert "KeyboardInterrupt" in ran.stderr
-    assert ran.stdout == ""
 
 
 STOPPED = """

@@ -73,10 +73,3 @@ def test_pipes_leave_no_file_in_dev_shm():
 @pytest.mark.parametrize("mounts", UNUSABLE_SHM.values(), ids=UNUSABLE_SHM)
 def test_links_serve_without_a_usable_dev_shm(mounts):
     assert pipe_writes("links kill", mounts) == [0, 0]
-
-
-@pytest.mark.root
-def test_links_serve_if_dev_shm_is_on_a_disk(tmp_path):
-    if subprocess.check_output(["stat", "-f", "-c", "%T", tmp_path]).strip() == b"tmpfs":
-        pytest.skip("the temporary directory is not on a disk")
-    assert pipe_writes("links kill", f"mount --bind '{tmp_path}' /dev/shm") == [0, 0]

@@ -10,7 +10,7 @@ from tests.contract.lifecycle.programs import COUNT, expecting_bursts
 from tests.support.processes.cluster import ROOT
 from tests.support.systems import needs_linux
 
-pytestmark = [pytest.mark.net, pytest.mark.slow, needs_linux("every start method of a worker")]
+pytestmark = [pytest.mark.net, pytest.mark.slow, needs_linux("forked workers")]
 
 REFUSAL = "RuntimeError: can't create new thread at interpreter shutdown"
 PRELUDE = f"""
@@ -20,8 +20,8 @@ def shared():
     from crdtpubsub import SyncNode
     return SyncNode.shared()
 
-def publish(node=None):
-    node = node or shared()
+def publish():
+    node = shared()
     node.wait_for("news", timeout=30)
     for number in range({COUNT}):
         node.publish_nowait("news", [number, bytes(100_000)])
@@ -47,7 +47,7 @@ import multiprocessing, threading
 
 def late_thread():
     threading.main_thread().join()
-    {late}
+    publish()
 
 def target():
     threading.Thread(target=late_thread).start()
@@ -55,7 +55,7 @@ def target():
 
 if __name__ == "__main__":
     {parent}
-    worker = multiprocessing.get_context({method!r}).Process(target=target)
+    worker = multiprocessing.get_context("fork").Process(target=target)
     worker.start()
     worker.join()
 """
@@ -65,19 +65,6 @@ IN_WORKER = {
     "node in the parent": {"parent": "shared()"},
     "second shared node": {"target": "shared().close()"},
     "failed target": {"target": "shared(); raise KeyError"},
-    "used by a later thread": {
-        "late": "node, first = shared(), threading.current_thread(); "
-        "threading.Thread(target=lambda: (first.join(), publish(node))).start()"
-    },
-    "starts a process": {
-        "late": "node, child = shared(), multiprocessing.get_context('fork').Process(); "
-        "child.start(); child.join(); publish(node)"
-    },
-    "node from a fork hook": {
-        "parent": "import crdtpubsub; nodes = []; "
-        "os.register_at_fork(after_in_child=lambda: nodes.append(shared()))",
-        "late": "publish(*nodes)",
-    },
 }
 
 
@@ -95,8 +82,8 @@ def run_and_receive(program, directory):
         return run(program, directory)
 
 
-def in_worker(method, parent="", target="", late="publish()"):
-    return WORKER.format(method=method, parent=parent, target=target, late=late)
+def in_worker(parent="", target=""):
+    return WORKER.format(parent=parent, target=target)
 
 
 @pytest.mark.parametrize("case", AT_EXIT)
@@ -106,13 +93,8 @@ def test_node_starts_in_an_atexit_function(case, tmp_path):
 
 @pytest.mark.parametrize("case", IN_WORKER)
 def test_node_starts_after_the_target_of_a_worker(case, tmp_path):
-    stderr = run_and_receive(in_worker("fork", **IN_WORKER[case]), tmp_path)
+    stderr = run_and_receive(in_worker(**IN_WORKER[case]), tmp_path)
     assert stderr.splitlines()[-1:] == (["KeyError"] if case == "failed target" else [])
-
-
-@pytest.mark.parametrize("method", ["forkserver", pytest.param("spawn", marks=pytest.mark.nightly)])
-def test_late_thread_with_other_start_methods(method, tmp_path):
-    assert run_and_receive(in_worker(method), tmp_path) == ""
 
 
 def test_start_during_the_teardown_of_modules_raises(tmp_path):

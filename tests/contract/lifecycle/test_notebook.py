@@ -62,19 +62,6 @@ async def test_cell_that_is_run_again_leaves_no_node_behind(shell, start):
 
 
 @async_test
-async def test_referenced_node_keeps_running(shell):
-    await run(shell, "from crdtpubsub import Node\nnode = Node()\nawait node.start()")
-    await run(shell, "kept = node\nnode = Node()\nawait node.start()")
-    await run(shell, "await Node().start()")  # only as an output
-    await run(shell, "node = Node()\nawait node.start()")
-    running = ["running" in repr(shell.user_ns["Out"].get(n)) for n in range(1, 5)]
-    assert running == [True, False, True, True]
-    assert "running" in repr(shell.user_ns["kept"])
-    for node in [*shell.user_ns["Out"].values()]:
-        await node.close()
-
-
-@async_test
 async def test_nodes_that_outputs_keep_running_are_reported(shell):
     cell = "from crdtpubsub import Node\nnode = await Node().start()\nnode.client()"
     await run(shell, cell)

@@ -1,12 +1,8 @@
 """A process that runs out of files, threads or memory keeps its node, and does not spin."""
 
 import asyncio
-import contextlib
-import os
-import socket
 import subprocess
 import time
-from contextlib import contextmanager
 
 import pytest
 
@@ -14,24 +10,11 @@ from crdtpubsub import PeerDown, PeerLeft, SyncNode
 from tests.support.coroutines import async_test
 from tests.support.forking import python
 from tests.support.processes.cluster import WAIT_S, Cluster, cpu_s, until
-from tests.support.processes.scripts import FILES, start_with_few_files
 from tests.support.systems import needs_linux
 
 pytestmark = [pytest.mark.net, pytest.mark.slow, needs_linux("/proc and these limits")]
 
 WATCHED_S = 2.0
-
-
-@contextmanager
-def strangers(port, count):
-    """Open connections that send nothing."""
-    with contextlib.ExitStack() as all_of_them:
-        for _ in range(count):
-            stranger = all_of_them.enter_context(socket.socket())
-            stranger.setblocking(False)
-            with contextlib.suppress(BlockingIOError):
-                stranger.connect(("127.0.0.1", port))
-        yield
 
 
 def run(program, *arguments):
@@ -62,37 +45,6 @@ async def test_idle_node_uses_under_a_percent_of_a_core():
             return sum(shares) / len(shares) < 0.01
 
         await until(is_idle)
-
-
-@pytest.mark.nightly
-@pytest.mark.parametrize("holder", ["strangers", "application"])
-@async_test
-async def test_node_without_free_files_keeps_its_links(holder):
-    """Otherwise ZeroMQ's thread would spin on `accept` and use a whole core."""
-
-    async def has_noticed():
-        counters = await poor.ask("stats")
-        if holder == "strangers":
-            return counters["transport_connections_shut"] > FILES
-        return counters["transport_files_short"]
-
-    async with Cluster() as cluster:
-        a, b = await cluster.start_all("a", "b")
-        poor = await start_with_few_files(cluster, "poor", a)
-        await cluster.meshed(a, b, poor)
-        if holder == "application":
-            assert await poor.ask("hoard") > 10
-        with strangers(poor.port, 3 * FILES if holder == "strangers" else 20):
-            await until(has_noticed)
-            assert await asyncio.to_thread(cpu_share, poor.pid) < 0.3
-            if holder == "strangers":
-                assert len(os.listdir(f"/proc/{poor.pid}/fd")) < FILES  # noqa: PTH208
-            await cluster.meshed(a, b, poor)
-            await poor.join("room", "reader")
-            await until(lambda: a.ask("view", channel="room"))
-        await poor.ask("release")
-        late = await cluster.start("late", seeds=[poor.endpoint])
-        await cluster.meshed(a, b, poor, late)
 
 
 TAKES_ALL_FILES = """

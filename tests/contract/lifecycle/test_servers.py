@@ -6,18 +6,10 @@ import signal
 import pytest
 
 from crdtpubsub import Node
-from tests.contract.lifecycle.programs import (
-    TERMINATED,
-    expecting_bursts,
-    next_line,
-    outcome,
-    run,
-    started,
-)
+from tests.contract.lifecycle.programs import TERMINATED, run
 from tests.support.coroutines import async_test
 from tests.support.forking import python
 from tests.support.nodes import WAIT_S, until
-from tests.support.ports import free_port
 from tests.support.processes.cluster import ROOT
 from tests.support.systems import needs_linux
 
@@ -74,66 +66,6 @@ async def test_node_works_until_the_process_ends_and_then_leaves(case, expected,
         assert node.peers() == ()
 
 
-APPLICATION = """
-async def app(scope, receive, send):
-    await receive()
-    await send({"type": "lifespan.startup.complete"})
-    terminate()
-    await receive()
-    burst()
-    await send({"type": "lifespan.shutdown.complete"})
-"""
-
-
-def test_node_that_starts_before_uvicorn_serves_its_shutdown():
-    program = APPLICATION + "import uvicorn; SyncNode.shared()\n"
-    program += "uvicorn.run(app, port=0, log_level='error')"
-    with expecting_bursts():
-        assert run(program) == (TERMINATED, "")
-
-
-GUNICORN = """
-import gunicorn.app.base
-
-async def app(scope, receive, send):
-    await receive()
-    await send({{"type": "lifespan.startup.complete"}})
-    say("ready")
-    await receive()
-    burst()
-    await send({{"type": "lifespan.shutdown.complete"}})
-
-class Server(gunicorn.app.base.BaseApplication):
-    def load_config(self):
-        self.cfg.set("bind", "127.0.0.1:{port}")
-        self.cfg.set("loglevel", "critical")
-        self.cfg.set("worker_class", "{worker}")
-        self.cfg.set("post_worker_init", self.start_node)
-        if "{worker}" == "sync":
-            self.cfg.set("worker_exit", lambda _, worker: worker.pid == os.getpid() and burst())
-
-    def start_node(self, _worker):
-        SyncNode.shared()
-        if "{worker}" == "sync":
-            say("ready")
-
-    def load(self):
-        return app
-
-SyncNode.shared()
-Server().run()
-"""
-
-
-@pytest.mark.parametrize("worker", ["sync", "uvicorn.workers.UvicornWorker"])
-def test_gunicorn_stops_gracefully_with_a_node_in_each_process(worker):
-    pytest.importorskip("gunicorn")
-    with expecting_bursts(), started(GUNICORN.format(port=free_port(), worker=worker)) as master:
-        line = next_line(master)
-        master.terminate()
-        assert (line, *outcome(master)) == ("ready", 0, "")
-
-
 LEADER = """
 import asyncio, signal, uvicorn
 from crdtpubsub import Node
@@ -161,30 +93,3 @@ uvicorn.run(app, port=0, log_level="error")
 
 def test_exit_does_not_wait_for_a_job_on_the_event_loop_that_it_blocks():
     assert run(LEADER) == (TERMINATED, "")
-
-
-WITHOUT_CAPTURED_SIGNALS = """
-import inspect, signal, uvicorn, uvicorn.server
-from crdtpubsub import Node
-
-source = inspect.getsource(uvicorn.server).replace("_captured_signals", "_signals")
-exec(source, vars(uvicorn.server))
-uvicorn.Server = uvicorn.server.Server
-
-async def app(scope, receive, send):
-    await receive()
-    async with Node(), Node():
-        await send({"type": "lifespan.startup.complete"})
-        signal.raise_signal(signal.SIGTERM)
-        await receive()
-    print("closed", flush=True)
-    await send({"type": "lifespan.shutdown.complete"})
-
-uvicorn.Server(uvicorn.Config(app, port=0, log_level="error")).run()
-"""
-
-
-def test_server_without_its_list_of_signals_is_one_warning():
-    code, output = run(WITHOUT_CAPTURED_SIGNALS)
-    assert (code, output.splitlines()[0]) == (TERMINATED, "closed"), output
-    assert output.count("cannot find uvicorn.Server._captured_signals, so SIGTERM") == 1

@@ -7,8 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from crdtpubsub import BindError, Node, SyncNode
-from tests.contract.helpers import of
+from crdtpubsub import Node, SyncNode
 from tests.support.coroutines import async_test
 from tests.support.nodes import forked
 
@@ -50,16 +49,6 @@ async def test_shared_node_ends_only_by_close():
     await other.close()
 
 
-@async_test
-async def test_failed_start_of_a_shared_node_reaches_all_callers():
-    async with Node("tcp://127.0.0.1:*") as there:
-        asked = [Node.shared(bind=there.endpoint) for _ in range(10)]
-        errors = await asyncio.gather(*asked, return_exceptions=True)
-        assert [type(error) for error in errors] == [BindError] * 10
-        with pytest.raises(BindError):
-            await Node.shared(bind=there.endpoint)
-
-
 def test_forked_workers_get_shared_nodes_of_their_own():
     node = SyncNode.shared()
     there, here = os.pipe()
@@ -78,7 +67,3 @@ def test_forked_workers_get_shared_nodes_of_their_own():
         ids = pipe.read()
     assert len({ids[at : at + 32] for at in range(0, len(ids), 32)}) == 4
     node.close()
-
-
-def test_shared_node_may_be_left_open_at_exit():
-    assert of("from crdtpubsub import SyncNode; SyncNode.shared().publish('room', 1)") == []

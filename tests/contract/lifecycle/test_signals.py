@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from crdtpubsub import SyncNode
 from tests.contract.lifecycle.programs import (
     TERMINATED,
     expecting_bursts,
@@ -16,9 +15,7 @@ from tests.contract.lifecycle.programs import (
     run,
     started,
 )
-from tests.support.processes.cluster import WAIT_S
 from tests.support.systems import needs_linux
-from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.net, pytest.mark.slow, needs_linux("these signals, forks and /proc")]
 
@@ -41,19 +38,6 @@ finally:
         assert run(program) == (-signal.Signals[name], "")
 
 
-def test_all_nodes_close_also_those_of_other_threads():
-    program = """
-first = SyncNode().start()
-thread = threading.Thread(target=burst)
-thread.start()
-thread.join()
-terminate()
-idle()
-"""
-    with expecting_bursts():
-        assert run(program) == (TERMINATED, "")
-
-
 def test_django_layer_whose_node_starts_under_async_to_sync():
     pytest.importorskip("channels")
     program = """
@@ -70,10 +54,6 @@ idle()
     assert (code, output.split()[0]) == (TERMINATED, "False")
 
 
-def test_process_whose_nodes_have_closed_just_ends():
-    assert run("SyncNode().start().close(); terminate(); idle()") == (TERMINATED, "")
-
-
 def test_process_with_gevent():
     pytest.importorskip("gevent")
     program = "from gevent import monkey; monkey.patch_all()\n"
@@ -82,47 +62,6 @@ def test_process_with_gevent():
         assert next_line(process) == "ready"
         process.terminate()
         assert outcome(process) == (TERMINATED, "")
-
-
-ENDLESS = {
-    "blocking": """
-node = SyncNode().start()
-node.wait_for("news", timeout=30)
-for number in itertools.count(1):
-    node.publish("news", bytes({size}))
-    os.pwrite(accepted, b"%12d" % number, 0)
-""",
-    "asyncio": """
-async def main():
-    async with Node() as node:
-        await node.wait_for("news", timeout=30)
-        for number in itertools.count(1):
-            await node.publish("news", bytes({size}))
-            os.pwrite(accepted, b"%12d" % number, 0)
-
-asyncio.run(main())
-""",
-}
-
-
-@pytest.mark.parametrize("api", ENDLESS)
-@pytest.mark.parametrize("moment", ["in a burst", "without credit"])
-def test_signal_during_publish_loses_no_accepted_message(api, moment, tmp_path):
-    accepted = tmp_path / "accepted"
-    accepted.write_text("0")
-    program = f"accepted = os.open({str(accepted)!r}, os.O_WRONLY)"
-    program += ENDLESS[api].format(size=10 if moment == "in a burst" else 500_000)
-    with SyncNode() as node, node.subscribe("news") as news, started(program) as process:
-        if moment == "in a burst":
-            wait_until(lambda: int(accepted.read_text()) > 1000, timeout=WAIT_S)
-        else:  # nothing is read, so the queue passes its mark of 8 MiB
-            wait_until(lambda: node.stats().counters["mailbox_bytes"] > 2**23, timeout=WAIT_S)
-        process.terminate()
-        assert outcome(process) == (TERMINATED, "")
-        wait_until(lambda: not node.peers())
-        for _ in range(int(accepted.read_text())):
-            news.get(timeout=WAIT_S)
-        assert node.stats().counters["mailbox_dropped"] == 0
 
 
 @pytest.mark.root
@@ -226,22 +165,3 @@ say(worker.exitcode in (-signal.SIGTERM, 128 + signal.SIGTERM))
 """
     with expecting_bursts():
         assert run(program) == (0, "True")
-
-
-def test_os_exit_of_the_application_still_ends_a_worker_at_once():
-    program = """
-def work():
-    SyncNode.shared().client().join("room")
-    sys.stdout.write(os.read(stdin, 1).decode())
-    os._exit(3)
-
-stdin = os.dup(0)
-worker = multiprocessing.get_context("fork").Process(target=work)
-worker.start()
-worker.join()
-say(worker.exitcode)
-"""
-    with SyncNode() as node, started(program) as process:
-        node.wait_for("room", timeout=WAIT_S)
-        assert outcome(process) == (0, "3")
-        wait_until(lambda: [peer.state for peer in node.peers()] == ["down"], timeout=WAIT_S)

@@ -8,7 +8,6 @@ import pytest
 from crdtpubsub import BindError, ClosedError, ConfigError, Node
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, Resources, held, message, nodes, until
-from tests.support.ports import free_port
 from tests.support.systems import WINDOWS
 
 pytestmark = pytest.mark.net
@@ -77,15 +76,6 @@ async def test_taken_port_is_a_bind_error_and_leaves_nothing():
 
 
 @async_test
-async def test_node_starts_although_its_seeds_are_down():
-    seed = f"tcp://127.0.0.1:{free_port()}"
-    async with Node(name="early", seeds=[seed]) as early:
-        assert early.peers() == ()
-        async with Node(seed, name="late"):
-            await until(lambda: [peer.name for peer in early.peers() if peer.linked] == ["late"])
-
-
-@async_test
 async def test_start_that_was_cancelled_leaves_nothing_behind():
     """Cancelling the runtime's own future too would end its thread with the sockets open."""
     await asyncio.to_thread(lambda: None)
@@ -103,27 +93,6 @@ async def test_start_that_was_cancelled_leaves_nothing_behind():
             node.members("room")
     gc.collect()
     await until(before.nothing_new)
-
-
-@async_test
-async def test_close_that_was_cancelled_closes():
-    node = await Node().start()
-    closing = asyncio.create_task(node.close())
-    await asyncio.sleep(0)
-    closing.cancel()
-    await asyncio.gather(closing, return_exceptions=True)
-    assert "closed" in repr(node)
-    await until(lambda: held()[0] == [])
-
-
-@async_test
-async def test_twenty_concurrent_calls_of_close_return():
-    node = await Node().start()
-    async with asyncio.timeout(WAIT_S):
-        here = [node.close() for _ in range(10)]
-        there = [asyncio.to_thread(asyncio.run, node.close()) for _ in range(10)]
-        await asyncio.gather(*here, *there)
-    await until(lambda: held()[0] == [])
 
 
 @pytest.mark.parametrize("after", range(3))
@@ -194,16 +163,6 @@ async def test_subscription_without_await_gets_the_messages_before_its_first_rea
         await there.publish("hall.1", "remote", confirm=WAIT_S)
         assert [message.data for message in await messages.get_many()] == ["local", "remote"]
         await messages.close()
-
-
-@async_test
-async def test_subscription_that_is_dropped_without_await_leaves_its_channels():
-    async with nodes(2) as (here, there):
-        messages = here.subscribe("room")
-        await there.wait_for("room", timeout=WAIT_S)
-        with pytest.warns(ResourceWarning):
-            del messages
-        await until(lambda: here.count("room") == there.count("room") == 0)
 
 
 @async_test

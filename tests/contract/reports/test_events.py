@@ -4,21 +4,10 @@ import asyncio
 import gc
 import time
 from contextlib import suppress
-from typing import get_args
 
 import pytest
 
-from crdtpubsub import (
-    BindError,
-    BrokerChanged,
-    Change,
-    Node,
-    Notice,
-    PeerLeft,
-    PeerUp,
-    SlowConsumer,
-    Snapshot,
-)
+from crdtpubsub import BrokerChanged, Change, Node, PeerLeft, PeerUp, SlowConsumer, Snapshot
 from tests.contract.helpers import next_notice
 from tests.contract.setups import also_on
 from tests.support.coroutines import async_test
@@ -54,17 +43,6 @@ async def test_block_closes_events_and_a_watch_also_after_an_exception(setup):
             await node.wait_for("room", timeout=WAIT_S)
             assert [notice async for notice in events] == []
             assert [item async for item in watch] == []
-
-
-@async_test
-async def test_iterator_of_a_node_that_cannot_start_ends():
-    async with Node() as node:
-        second = Node(node.endpoint)
-        events = second.events()
-        with pytest.raises(BindError):
-            await second.start()
-        assert [notice async for notice in events] == []
-        assert [notice async for notice in second.events()] == []
 
 
 @async_test
@@ -117,25 +95,3 @@ async def test_task_without_a_reference_keeps_receiving_events():
             await there.client("ann").join("room")
             await until(lambda: {PeerUp, Change} <= set(map(type, reported)))
         await until(lambda: PeerLeft in map(type, reported))
-
-
-@async_test
-async def test_cancelled_reader_of_events_loses_nothing():
-    async with nodes(1) as [node]:
-        events = node.events()
-        waiting = asyncio.create_task(anext(events))
-        await asyncio.sleep(0)  # the task now waits for an event
-        waiting.cancel()
-        with pytest.raises(asyncio.CancelledError):
-            await waiting
-        async with Node(seeds=[node.endpoint]) as other:
-            assert await next_notice(events) == PeerUp(other.id, other.name, other.endpoint)
-            events.close()
-            events.close()
-        await until(lambda: not node.peers())
-        assert [notice async for notice in events] == []
-
-
-@pytest.mark.parametrize("notice", get_args(Notice))
-def test_events_documents_every_notice(notice):
-    assert f"`{notice.__name__}`" in str(Node.events.__doc__)

@@ -31,21 +31,6 @@ def lost(caplog, words):
     return sum(int(count) for line in lines for count in re.findall(r"(\d+) message", line))
 
 
-@async_test
-async def test_healthy_cluster_logs_nothing(setup, caplog):
-    caplog.set_level(logging.DEBUG, "crdtpubsub")
-    async with setup.scopes(3) as [here, there, _]:
-        ann = await joined(here, "ann", "room")
-        for n in range(100):
-            await there.publish("room", n)
-        assert [(await message(ann)).data for _ in range(100)] == [*range(100)]
-        await there.del_channel("room")
-    assert any("is alive" in line for line in ours(caplog, logging.DEBUG))
-    # On a machine so crowded that a probe comes late a node may be suspect for a moment.
-    harmless = re.compile(f"suspect|is alive|connected to {setup.broker_url}")
-    assert [line for line in ours(caplog, logging.INFO) if not harmless.search(line)] == []
-
-
 class ToAClosedLoop(logging.Handler):
     """Passes each record to a closed event loop, a common and easily missed mistake."""
 

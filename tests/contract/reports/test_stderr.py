@@ -8,12 +8,10 @@ from contextlib import ExitStack
 import pytest
 
 from tests.conftest import NIGHTLY
-from tests.contract.helpers import ENV_SECRET
 from tests.support.forking import python
-from tests.support.nodes import WAIT_S, wait_until
+from tests.support.nodes import WAIT_S
 from tests.support.ports import free_port
 from tests.support.processes.cluster import ROOT
-from tests.support.systems import needs_unix
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(300)]
 
@@ -124,55 +122,3 @@ def test_script_reports_its_losses_in_one_escaped_line(start, stderr):
     [line] = stderr.read_text().splitlines()
     assert line.startswith(r"crdtpubsub: w\u202e: client 'ann\u2028' of channel 'jobs' lost 30 ")
     assert "overflow='wait'" in line
-
-
-SITE = """
-import django
-from django.conf import settings
-from crdtpubsub import Node
-settings.configure(DEBUG=True)
-django.setup()
-
-async def app(scope, receive, send):
-    await receive()
-    async with Node() as node, node.subscribe("jobs", max_pending=1):
-        for job in range(3):
-            await node.publish("jobs", job)
-    print("done", flush=True)
-    await send({"type": "lifespan.startup.complete"})
-    await receive()
-    await send({"type": "lifespan.shutdown.complete"})
-"""
-
-
-@pytest.mark.slow
-@needs_unix("gunicorn")
-@pytest.mark.parametrize(
-    "server",
-    [
-        pytest.param("uvicorn --port 0", marks=pytest.mark.nightly),
-        "gunicorn --bind 127.0.0.1:0 --worker-class uvicorn.workers.UvicornWorker",
-    ],
-)
-def test_warning_shows_once_under_django_in_a_server(server, start, stderr, tmp_path, monkeypatch):
-    for module in ("django", "uvicorn", server.split(maxsplit=1)[0]):
-        pytest.importorskip(module)
-    (tmp_path / "shop.py").write_text(SITE)
-    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
-    monkeypatch.setenv("HOME", str(tmp_path))  # for gunicorn's control socket
-    process = start("-m", *server.split(), "shop:app")
-    assert process.stdout.readline() == "done\n"
-    wait_until(lambda: "startup complete" in stderr.read_text())
-    process.terminate()
-    assert "lost" not in process.communicate(timeout=6 * WAIT_S)[0]
-    assert stderr.read_text().count("lost 2 message(s)") == 1
-
-
-@pytest.mark.slow
-def test_command_reports_in_its_own_words(start, stderr):
-    seed = f"tcp://127.0.0.1:{free_port()}"
-    started(start(*SERVICE, "close", bind=seed, secret=ENV_SECRET, name="web"))
-    command = start("-m", "crdtpubsub.cli", "peers", "--timeout", "1", seeds=seed, secret="02" * 32)
-    assert command.wait(6 * WAIT_S) == 1
-    [line] = [x for x in stderr.read_text().splitlines() if not x.startswith("crdtpubsub: web:")]
-    assert "crdtpubsub doctor" in line

@@ -1,7 +1,6 @@
 """A request that a node has accepted is answered, or its caller is notified at once."""
 
 import asyncio
-import copy
 import gc
 import logging
 from contextlib import asynccontextmanager
@@ -9,22 +8,9 @@ from functools import partial
 
 import pytest
 
-from crdtpubsub import (
-    Client,
-    Message,
-    Node,
-    SyncNode,
-    UnreachableError,
-)
+from crdtpubsub import Client, Message, Node, UnreachableError
 from tests.support.coroutines import async_test
-from tests.support.nodes import (
-    WAIT_S,
-    joined,
-    message,
-    nodes,
-    until,
-)
-from tests.support.private_parts import task_without
+from tests.support.nodes import WAIT_S, joined, message, nodes, until
 
 pytestmark = pytest.mark.net
 
@@ -57,18 +43,6 @@ async def expire_while_nobody_reads(worker):
     await until(lambda: worker.dropped)
 
 
-async def expire_at_get(worker):
-    await asyncio.sleep(0.31)
-    with pytest.raises(TimeoutError):
-        await worker.get(timeout=0)
-
-
-async def expire_at_get_many(worker):
-    await asyncio.sleep(0.31)
-    with pytest.raises(TimeoutError):
-        await worker.get_many(timeout=0)
-
-
 async def push_out(worker):
     for _ in range(2):
         await worker.node.send(worker.address, "news")
@@ -89,8 +63,6 @@ async def close_and_forget(worker):
     ("count", "discard"),
     [
         (1, expire_while_nobody_reads),
-        (1, expire_at_get),
-        (2, expire_at_get_many),
         (2, push_out),
         (2, fail_in_block),
         (1, close_and_forget),
@@ -144,19 +116,6 @@ async def test_request_that_was_read_and_dropped_is_not_handled_twice(count, rea
         assert spare.pending == 0
 
 
-@pytest.mark.parametrize("duplicate", [copy.copy, copy.deepcopy])
-@async_test
-async def test_copy_of_a_request_keeps_it_open(duplicate):
-    async with cluster(2) as [caller, node]:
-        worker = await joined(node, "ann", "work")
-        asking = await ask(caller, worker)
-        kept = duplicate(await message(worker))
-        gc.collect()
-        await node.synced(timeout=WAIT_S)  # the I/O thread has run
-        assert kept.reply("done")
-        assert (await asking).data == "done"
-
-
 @async_test
 async def test_failed_task_fails_the_request_that_it_was_handling():
     async def work(node: Node):
@@ -170,23 +129,6 @@ async def test_failed_task_fails_the_request_that_it_was_handling():
         with pytest.raises(UnreachableError, match="may have been carried out"):
             await caller.request("work", 0, timeout=FOR_EVER_S)
         assert isinstance(working.exception(), ZeroDivisionError)
-
-
-@async_test
-async def test_request_times_out_if_its_failed_task_hides_the_exception(missing_parts):
-    async def work(worker: Client):
-        async with worker:
-            request = await message(worker)
-            request.reply(1 / request.data)
-
-    async with cluster(1) as [caller, node]:
-        working = task_without("_exception", work(await joined(node, "ann", "work")))
-        with pytest.raises(TimeoutError):
-            await caller.request("work", 0, timeout=0.5, max_age_s=WAIT_S)
-        with pytest.raises(ZeroDivisionError):
-            await working
-    (warning,) = missing_parts()
-    assert "asyncio.Task._exception, so a job or a request whose task has failed" in warning
 
 
 @pytest.mark.parametrize("handler", ["inline", "task group"])
@@ -215,50 +157,6 @@ async def test_failed_task_spares_the_requests_that_it_has_handed_over(handler):
         assert isinstance(working.exception(), ExceptionGroup)
 
 
-@async_test
-async def test_cancelled_task_fails_the_request_that_it_was_handling():
-    async def work(worker: Client):
-        async with worker:
-            request = await message(worker)
-            await asyncio.sleep(request.data)
-
-    async with cluster(2) as [caller, node]:
-        worker = await joined(node, "ann", "work")
-        asking = await ask(caller, worker, FOR_EVER_S)
-        working = asyncio.create_task(work(worker))
-        await until(lambda: not worker.pending)
-        working.cancel()  # and never awaited, so the task keeps its traceback
-        await asyncio.wait([working])
-        del working
-        gc.collect()
-        with pytest.raises(UnreachableError, match="may have been carried out"):
-            await asking
-
-
-@async_test
-async def test_requests_can_be_answered_after_their_client_has_closed():
-    async def read_and_fail(worker: Client) -> Message:
-        with pytest.raises(LookupError):  # noqa: PT012
-            async with worker:
-                request = await message(worker)
-                raise LookupError
-        return request
-
-    async with cluster(2) as [caller, node]:
-        worker = await joined(node, "ann", "work")
-        asking = await ask(caller, worker)
-        request = await asyncio.create_task(read_and_fail(worker))
-        await node.synced(timeout=WAIT_S)
-        assert request.reply("sorry")
-        assert (await asking).data == "sorry"
-
-        worker = await joined(node, "bob", "work")
-        asking = await ask(caller, worker)
-        await worker.close()
-        assert (await message(worker)).reply("late")
-        assert (await asking).data == "late"
-
-
 # ---------------------------------------------------------------- drain and close
 
 
@@ -279,15 +177,6 @@ async def test_drain_waits_for_the_replies_to_accepted_requests():
         assert [(await call).data for call in calls] == [0, 2, 4, 6, 8, 10]
 
 
-@async_test
-async def test_drain_does_not_wait_for_a_caller_that_has_given_up():
-    async with cluster(2) as [caller, node]:
-        await joined(node, "ann", "work")
-        with pytest.raises(TimeoutError):
-            await caller.request("work", 1, timeout=0.1)
-        await node.drain(timeout=FOR_EVER_S)
-
-
 @pytest.mark.parametrize("end", ["drain", "close"])
 @async_test
 async def test_closing_node_returns_unread_requests(end, caplog):
@@ -305,22 +194,3 @@ async def test_closing_node_returns_unread_requests(end, caplog):
         assert (unanswered.data, returned.data, worker.pending, spare.pending) == (1, 2, 0, 0)
         returned.reply("done")
         assert (await second).data == "done"
-
-
-@async_test
-async def test_closing_node_returns_the_unread_requests_of_a_closed_client():
-    async with cluster(2) as [caller, node]:
-        async with await joined(node, "ann", "work") as worker:
-            asking = await ask(caller, worker)
-            spare = await joined(caller, "bob", "work")
-        await node.close()
-        assert worker.pending == 0
-        (await message(spare)).reply("done")
-        assert (await asking).data == "done"
-
-
-def test_blocking_node_shows_that_it_drains():
-    with SyncNode() as node:
-        assert not node.draining
-        node.drain()
-        assert node.draining

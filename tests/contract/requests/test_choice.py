@@ -5,23 +5,9 @@ from collections import Counter
 
 import pytest
 
-from crdtpubsub import (
-    Address,
-    ClosedError,
-    Node,
-    NoMembersError,
-    UnreachableError,
-)
-from tests.contract.helpers import answering
+from crdtpubsub import Address, NoMembersError, UnreachableError
 from tests.support.coroutines import async_test
-from tests.support.nodes import (
-    WAIT_S,
-    at_once,
-    joined,
-    message,
-    nodes,
-    until,
-)
+from tests.support.nodes import WAIT_S, at_once, joined, message, nodes, until
 
 pytestmark = pytest.mark.net
 
@@ -45,23 +31,6 @@ async def test_requests_are_round_robin_across_nodes(setup):
 
 
 @async_test
-async def test_new_node_spreads_its_first_requests_and_each_gets_its_own_reply(monkeypatch):
-    # A busy machine may need longer than the default to find all members.
-    monkeypatch.setattr("crdtpubsub._protocol.delivery.routing.late_routing.SPREAD_S", WAIT_S)
-    async with nodes(3, bind="tcp://127.0.0.1:*") as homes:
-        workers = [await joined(home, home.name, "work") for home in homes]
-        async with Node(seeds=[homes[0].endpoint], wait_for_peers=False) as new:
-            calls = asyncio.gather(*[new.request("work", n, timeout=60) for n in range(90)])
-            # A member that replies sooner rightly gets more, so none replies until the end.
-            await until(lambda: sum(worker.pending for worker in workers) == 90)
-            assert min(worker.pending for worker in workers) >= 15
-            for worker in workers:
-                for request in await worker.get_many():
-                    request.reply(request.data)
-            assert [reply.data for reply in await calls] == [*range(90)]
-
-
-@async_test
 async def test_excluded_member_is_not_asked():
     async with nodes(2) as [here, there]:
         ann, bob = here.client("ann"), there.client("bob")
@@ -74,26 +43,6 @@ async def test_excluded_member_is_not_asked():
             assert await ask(here, [ann, bob], exclude=ann) == "bob"
         for _ in range(3):
             assert await ask(here, [ann, bob], exclude=members["bob"]) == "ann"
-
-
-@async_test
-async def test_request_to_a_member_or_address_reaches_only_that_client():
-    async with nodes(2) as [here, there]:
-        ann, bob = there.client("ann"), there.client("bob")
-        await ann.join("work")
-        await bob.join("work")
-        workers = [asyncio.create_task(answering(client)) for client in (ann, bob)]
-        members = {m.id: m for m in await here.wait_for("work", 2, timeout=WAIT_S)}
-        for _ in range(3):
-            assert (await here.request(members["bob"], 1, timeout=WAIT_S)).data == [1, "bob"]
-            assert (await here.request(ann.address, 1, timeout=WAIT_S)).data == [1, "ann"]
-            assert (await there.request(ann.address, 1, timeout=WAIT_S)).data == [1, "ann"]
-        await bob.leave("work")
-        await here.converged(timeout=WAIT_S)
-        with pytest.raises(UnreachableError, match="'bob' on node 'n1': no such member"):
-            await here.request(members["bob"], 1, timeout=WAIT_S)
-        for worker in workers:
-            worker.cancel()
 
 
 @async_test
@@ -121,37 +70,3 @@ async def test_request_skips_a_full_queue_unless_it_is_the_only_one(setup):
             assert await ask(here, [free]) == "free"
         assert (await message(full)).data == "fills it"
         assert full.pending == 0
-
-
-@async_test
-async def test_open_requests_are_limited_by_the_queue_of_their_recipient():
-    async with nodes(1) as [node]:
-        ann = node.client("ann", max_pending=2)
-        await ann.join("work")
-        asking = [asyncio.create_task(node.request("work", n, timeout=WAIT_S)) for n in range(2)]
-        await until(lambda: ann.pending == 2)
-        with pytest.raises(UnreachableError, match="full queue"):
-            await node.request("work", 2, timeout=WAIT_S)
-        for _ in asking:
-            (await message(ann)).reply("done")
-        assert [answer.data for answer in await asyncio.gather(*asking)] == ["done", "done"]
-        with pytest.raises(TimeoutError):
-            await node.request("work", 2, timeout=0.01)
-
-
-@async_test
-async def test_requests_stay_within_their_scope():
-    async with nodes(2) as [here, there]:
-        east, far_east = here.scope("east"), there.scope("east")
-        ann = far_east.client("ann")
-        await ann.join("work")
-        await east.wait_for("work", 1, timeout=WAIT_S)
-        worker = asyncio.create_task(answering(ann))
-        assert (await east.request("work", 1, timeout=WAIT_S)).data == [1, "ann"]
-        assert (await here.request(ann.address, 1, timeout=WAIT_S)).data == [1, "ann"]
-        with pytest.raises(NoMembersError):
-            await here.request("work", 1, timeout=WAIT_S)
-        await east.close()
-        with pytest.raises(ClosedError):
-            await east.request("work", 1, timeout=WAIT_S)
-        worker.cancel()

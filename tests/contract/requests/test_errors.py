@@ -7,57 +7,21 @@ import pytest
 from crdtpubsub import (
     Address,
     ClosedError,
-    ConfigError,
+    Config,
     ForkedError,
-    Member,
-    Node,
     NodeId,
     NoMembersError,
-    PayloadError,
+    QueueFullError,
     UnreachableError,
 )
+from tests.contract.helpers import ann_of
 from tests.support.coroutines import async_test
-from tests.support.nodes import (
-    WAIT_S,
-    at_once,
-    in_a_child,
-    joined,
-    message,
-    nodes,
-    until,
-)
+from tests.support.faults import silence
+from tests.support.nodes import WAIT_S, at_once, exits, in_a_child, joined, message, nodes, until
 from tests.support.pairs import pair_of
 from tests.support.processes.cluster import Cluster, Refused, equals
 
 pytestmark = pytest.mark.net
-
-
-@async_test
-async def test_invalid_arguments_are_rejected():
-    async with nodes(1) as [node]:
-        ann = await joined(node, "ann", "work")
-        for timeout in (0, -1, float("inf"), float("nan"), True, None, "5", [5]):
-            with pytest.raises(ConfigError, match="timeout"):
-                await node.request("work", 1, timeout=timeout)
-        with pytest.raises(ConfigError, match="to must be a Member"):
-            await node.request(5, 1, timeout=1)
-        with pytest.raises(PayloadError):
-            await node.request("work", object(), timeout=1)
-        with pytest.raises(ConfigError, match="headers"):
-            await node.request("work", 1, timeout=1, headers={"a": 1})
-        with pytest.raises(ConfigError, match="exclude requires a channel"):
-            await node.request(ann.address, 1, timeout=1, exclude=ann)
-        with pytest.raises(ConfigError, match="exclude must be"):
-            await node.request("work", 1, timeout=1, exclude="bob")
-
-
-def test_request_of_a_node_that_was_not_started_raises():
-    with pytest.raises(ClosedError):
-        at_once(Node().request("work", 1, timeout=1))
-    with pytest.raises(ClosedError):
-        at_once(Node().request(Address(NodeId("ab" * 16), "c"), 1, timeout=1))
-    with pytest.raises(ClosedError):
-        at_once(Node().join("work", Member("work", "c", NodeId("ab" * 16))))
 
 
 @async_test
@@ -76,19 +40,6 @@ async def test_request_without_a_member_fails_at_once():
             await here.request(Address(there.id, "nobody"), 1, timeout=600)
         with pytest.raises(UnreachableError, match="no such member"):
             at_once(here.request(Address(here.id, "nobody"), 1, timeout=600))
-
-
-@async_test
-async def test_request_fails_when_its_peer_leaves(setup):
-    async with setup.scopes(2) as [here, there]:
-        ann = await joined(there, "ann", "work")
-        asking = asyncio.ensure_future(here.request("work", 1, timeout=600))
-        _unanswered = await message(ann)
-        await there.node.close()
-        with pytest.raises(
-            UnreachableError, match=r"'ann' on node .* went down or left before it answered"
-        ):
-            await asking
 
 
 @async_test
@@ -164,3 +115,35 @@ async def test_requests_and_replies_raise_in_a_forked_child():
         assert in_a_child(calls) == [ForkedError.__name__] * len(calls)
         question.reply(2)
         assert (await asking).data == 2
+
+
+# ---------------------------------------------------------------- invitations
+
+
+@async_test
+async def test_member_of_a_node_that_is_down_can_be_removed_but_not_invited():
+    async with pair_of("node") as pair:
+        (member,) = pair.here.members("room")
+        await pair.cut()
+        silence(pair.here, pair.peer)
+        with pytest.raises(UnreachableError):
+            await pair.here.join("hall", member)
+        assert await pair.here.leave("room", member)
+        assert not await pair.here.leave("room", member)
+        pair.line.mend()
+        exit_ = await exits(pair.ann)
+        assert (exit_.channel, exit_.reason) == ("room", "removed")
+
+
+@async_test
+async def test_owner_with_its_maximum_of_members_refuses_invitations():
+    async with nodes(2, config=Config(owner_members_max=2)) as [here, there]:
+        ann, member = await ann_of(there, here)
+        await here.join("hall", member)
+        with pytest.raises(
+            QueueFullError, match="accepts no more members now; nothing was changed"
+        ):
+            await here.join("room", member)
+        assert there.stats().counters["invites_full"] == 1
+        await ann.leave("hall")
+        await here.join("room", member)

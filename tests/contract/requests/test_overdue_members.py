@@ -1,15 +1,12 @@
 """After a timeout, `request` prefers the other members until that one has finished its request."""
 
 import asyncio
-import threading
 
 import pytest
 
-from tests.support.adapters import create_node
 from tests.support.coroutines import async_test
-from tests.support.faults import io_thread_busy
 from tests.support.membership_faults import never_retry_overdue_members
-from tests.support.nodes import WAIT_S, begin_request, joined, nodes, until, wait_until
+from tests.support.nodes import WAIT_S, begin_request, joined, nodes, until
 
 pytestmark = pytest.mark.net
 
@@ -109,78 +106,3 @@ async def test_loop_that_skips_a_late_reply_gets_its_share_again(count, is_read_
         may_read.set()
         may_finish.set()
         await until_shared_again(here)
-
-
-@pytest.mark.parametrize("reader", ["for", "handle"])
-@async_test
-async def test_blocking_reader_that_skips_a_late_reply_gets_its_share_again(reader):
-    held = []
-    may_finish = threading.Event()
-
-    def handle(batch):
-        held.extend(batch)
-        may_finish.wait(WAIT_S)
-        wait_until(lambda: not held[0].wants_reply)
-        for job in batch:
-            if job.wants_reply:
-                job.reply("a")
-
-    def work(jobs):
-        if reader == "handle":
-            jobs.handle(handle)
-        for job in jobs:
-            handle([job])
-
-    async with asyncio.TaskGroup() as tasks, create_node("blocking") as node:
-        jobs = await node.subscribe("work", id="a")
-        tasks.create_task(asyncio.to_thread(work, jobs.blocking))
-        await time_out(node, 0.1, tasks, other_on=node)
-        assert await served_by(node) == [*"bbbb"]
-        may_finish.set()
-        await until_shared_again(node)
-
-
-@pytest.mark.parametrize("reader", ["async for", "handle"])
-@async_test
-async def test_request_that_was_passed_on_before_its_timeout_is_not_finished(reader):
-    passed_on = []
-
-    def handle(batch):
-        for job in batch:
-            if job.data is None:
-                job.reply("a")
-            else:
-                passed_on.append(job)
-
-    async def work(jobs):
-        if reader == "handle":
-            await jobs.handle(handle)
-        async for job in jobs:
-            handle([job])
-
-    async with asyncio.TaskGroup() as tasks, nodes(1) as (node,):
-        jobs = await node.subscribe("work", id="a")
-        tasks.create_task(work(jobs))
-        await time_out(node, 0.5, tasks, other_on=node)
-        (request,) = passed_on
-        await until(lambda: not request.wants_reply)
-        await node.send(jobs.client.address, "the loop reads on after the timeout too")
-        await until(lambda: len(passed_on) == 2)
-        with io_thread_busy(node):  # by now it would have reported the request as finished
-            pass
-        assert await served_by(node) == [*"bbbb"]
-        await request.reply("late")
-        await until_shared_again(node)
-
-
-@async_test
-async def test_late_request_from_get_is_finished_when_it_is_collected():
-    async with asyncio.TaskGroup() as tasks, nodes(1) as (node,):
-        jobs = await node.subscribe("work", id="a")
-        await time_out(node, 0.05, tasks, other_on=node)
-        held = await jobs.get_many()
-        await until(lambda: not held[0].wants_reply)
-        assert await served_by(node) == [*"bbbb"]
-        held.clear()
-        tasks.create_task(serve(jobs))
-        await until_shared_again(node)

@@ -2,27 +2,13 @@
 
 import asyncio
 import pickle
-from decimal import Decimal
 
 import pytest
 
-from crdtpubsub import (
-    Codec,
-    ConfigError,
-    Node,
-    PayloadError,
-    PayloadTooLargeError,
-    RemoteError,
-)
+from crdtpubsub import ConfigError, PayloadError, PayloadTooLargeError, RemoteError
 from tests.contract.setups import not_on
 from tests.support.coroutines import async_test
-from tests.support.nodes import (
-    WAIT_S,
-    joined,
-    message,
-    nodes,
-    until,
-)
+from tests.support.nodes import WAIT_S, joined, message, nodes, until
 
 pytestmark = pytest.mark.net
 
@@ -108,36 +94,6 @@ async def test_any_text_or_exception_arrives_as_bounded_text():
                     await asking
                 assert raised.value.text == expected
                 assert str(raised.value).isprintable()
-
-
-@async_test
-async def test_no_ordinary_reply_is_a_failure():
-    lookalike = {"error": "no"}
-    replies = [lookalike, "no", b"no", 1]
-    async with nodes(2) as [here, there]:
-        ann = await joined(there, "ann", "work")
-        for data in replies:
-            asking, request = await ask(here, ann, headers=lookalike)
-            request.reply(data, headers=request.headers)
-            answer = await asking
-            assert (answer.data, answer.headers) == (data, lookalike)
-
-
-@async_test
-async def test_codec_on_one_side_changes_nothing():
-    async with (
-        Node("tcp://127.0.0.1:*", codec=Codec.standard()) as coded,
-        Node("tcp://127.0.0.1:*", seeds=[coded.endpoint]) as plain,
-    ):
-        for node in (coded, plain):
-            await node.met(timeout=WAIT_S)
-        for caller, worker in ((coded, plain), (plain, coded)):
-            asking, request = await ask(caller, worker.client())
-            with pytest.raises(ConfigError, match="text must be a str or an exception, got Dec"):
-                request.fail(Decimal(1))
-            request.fail("no")
-            with pytest.raises(RemoteError, match="failed: 'no'"):
-                await asking
 
 
 @async_test

@@ -5,14 +5,7 @@ from typing import Final
 
 import pytest
 
-from crdtpubsub import (
-    Config,
-    Message,
-    NoMembersError,
-    RemoteError,
-    SyncNode,
-    UnreachableError,
-)
+from crdtpubsub import Config, Message, NoMembersError, RemoteError, SyncNode, UnreachableError
 from crdtpubsub.coordination import request_all
 from tests.support.ports import free_port
 from tests.support.processes.cluster import ROOT

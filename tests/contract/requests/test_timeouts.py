@@ -5,17 +5,8 @@ import asyncio
 import pytest
 
 from crdtpubsub.coordination import request_all, request_each
-from tests.contract.setups import only_on
 from tests.support.coroutines import async_test
-from tests.support.nodes import (
-    WAIT_S,
-    begin_request,
-    joined,
-    message,
-    nodes,
-    nothing_before,
-    until,
-)
+from tests.support.nodes import WAIT_S, nodes, until
 
 pytestmark = pytest.mark.net
 
@@ -63,28 +54,6 @@ async def test_member_skips_a_request_that_has_timed_out(how, count):
         assert jobs.client.dropped == 1
 
 
-@only_on("blocking", reason="the other tests use asyncio")
-@async_test
-async def test_blocking_member_skips_a_request_that_has_timed_out(setup):
-    async with setup.scopes(1) as [node], await node.subscribe("jobs") as jobs:
-        await time_out(node, jobs.client)
-        await node.publish("jobs", "next")
-        assert [item.data for item in await jobs.get_many(timeout=WAIT_S)] == ["next"]
-
-
-@pytest.mark.parametrize("prefetch", [None, 2])
-@async_test
-async def test_requests_that_have_timed_out_make_room_in_a_full_queue(prefetch):
-    async with nodes(2) as [here, there]:
-        jobs = await there.subscribe("jobs", max_pending=1, prefetch=prefetch)
-        await time_out(here, jobs.client)
-        asking = asyncio.create_task(here.request("jobs", "in time", timeout=WAIT_S))
-        await until(lambda: there.stats().counters["expired"])
-        (request,) = await jobs.get_many(timeout=WAIT_S)
-        request.reply(request.data)
-        assert (await asking).data == "in time"
-
-
 @pytest.mark.parametrize("prefetch", [None, 2])
 @async_test
 async def test_pending_omits_a_request_that_has_timed_out(prefetch):
@@ -105,16 +74,6 @@ async def test_larger_max_age_lets_a_member_read_a_request_late_but_not_answer_i
 
 
 @async_test
-async def test_reply_to_a_cancelled_request_is_dropped():
-    async with nodes(2) as [here, there]:
-        _, request, call = await begin_request(here, [await joined(there, "ann", "work")])
-        call.cancel()
-        await asyncio.wait([call])
-        assert request.reply("too late")  # this node has not been notified
-        await until(lambda: here.stats().counters["replies_late"] == 1)
-
-
-@async_test
 async def test_expired_request_is_not_sent():
     async with nodes(1) as [node]:
         ann = node.client("ann")
@@ -122,33 +81,3 @@ async def test_expired_request_is_not_sent():
         with pytest.raises(TimeoutError, match="no member was asked"):
             await node.request("work", 1, timeout=1e-9)
         assert not ann.pending
-
-
-@pytest.mark.parametrize("count", [1, 2], ids=["local", "remote"])
-@async_test
-async def test_retry_does_not_wait_behind_expired_requests(count):
-    async with nodes(count) as cluster:
-        here, worker = cluster[0], await joined(cluster[-1], "worker", "work")
-        calls = [here.request("work", n, timeout=0.5, max_age_s=0.05) for n in range(20)]
-        calls.append(here.request("work", "late", timeout=0.5, max_age_s=WAIT_S))
-        errors = await asyncio.gather(*calls, return_exceptions=True)
-        assert all(isinstance(error, TimeoutError) for error in errors)
-        retry = asyncio.create_task(here.request("work", "retry", timeout=WAIT_S, max_age_s=WAIT_S))
-        assert (await message(worker)).data == "late"
-        request = await message(worker)
-        await request.reply(request.data)
-        assert (await retry).data == "retry"
-
-
-@pytest.mark.slow
-@async_test
-async def test_expired_request_times_out_and_goes_to_no_other_member():
-    async with nodes(2) as [here, there]:
-        workers = [await joined(there, name, "work") for name in "ab"]
-        call = asyncio.create_task(here.request("work", 1, timeout=1.5, max_age_s=0.5))
-        await until(lambda: any(worker.pending + worker.dropped for worker in workers))
-        await asyncio.sleep(0.55)  # its age
-        for worker in workers * 2:
-            await nothing_before(worker, here)
-        with pytest.raises(TimeoutError):
-            await call

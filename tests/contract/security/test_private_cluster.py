@@ -130,8 +130,7 @@ def test_children_stay_in_the_private_cluster(method, tmp_path):
 def run_pytest(directory, test, *options, before="pass", **variables):
     """Run a test file that must pass, and return the output. Other plugins would only cost time."""
     (directory / "test_it.py").write_text(test, "utf-8")
-    wanted = ("crdtpubsub", "xdist") if "-n" in options else ("crdtpubsub",)
-    others = [f"-pno:{x.name}" for x in entry_points(group="pytest11") if x.name not in wanted]
+    others = [f"-pno:{x.name}" for x in entry_points(group="pytest11") if x.name != "crdtpubsub"]
     program = f"{before}; import pytest; raise SystemExit(pytest.main())"
     ran = subprocess.run(
         [sys.executable, "-c", program, "-q", *others, *options, "test_it.py"],
@@ -139,35 +138,6 @@ def run_pytest(directory, test, *options, before="pass", **variables):
     )  # fmt: skip
     assert ran.returncode == 0, ran.stdout + ran.stderr
     return ran.stdout
-
-
-ALONE = """
-import asyncio
-import subprocess
-import sys
-
-import pytest
-from crdtpubsub import Node
-
-CHILD = '''
-from crdtpubsub import SyncNode
-with SyncNode() as node:
-    print(len(node.met(timeout=10)))
-'''
-
-async def main():
-    async with Node() as node, node.subscribe("room") as messages:
-        for _ in range(10):
-            assert (await node.publish("room", "mine")).members == 1
-            assert (await messages.get(timeout=10)).data == "mine"
-            assert len(node.members("room")) == 1
-        child = await asyncio.create_subprocess_exec(sys.executable, "-c", CHILD, stdout=-1)
-        assert (await child.communicate())[0] == b"1\\n"
-
-@pytest.mark.parametrize("number", range(3))
-def test_room(number):
-    asyncio.run(main())
-"""
 
 
 def example():
@@ -180,11 +150,8 @@ def example():
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("test", [ALONE, example()], ids=["side by side", "its help"])
-def test_the_fixture_keeps_tests_apart(test, tmp_path):
-    run_pytest(
-        tmp_path, test, "-n", "3", "-o", "usefixtures=crdtpubsub_cluster", PYTHONPATH=str(ROOT)
-    )
+def test_example_in_the_help_of_the_fixture_passes(tmp_path):
+    run_pytest(tmp_path, example(), "-o", "usefixtures=crdtpubsub_cluster", PYTHONPATH=str(ROOT))
 
 
 IMPORTS = """

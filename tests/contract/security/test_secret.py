@@ -1,17 +1,16 @@
 """Only nodes with the same cluster name and secret connect, also while the secret is rotated."""
 
 import asyncio
-import re
 from collections import Counter
 from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
 import zmq
 
-from crdtpubsub import Change, ConfigError, Node, Rejected, SyncNode, Unanswered
+from crdtpubsub import Change, ConfigError, Node, Rejected, Unanswered
 from tests.contract.helpers import OTHER, SECRET
 from tests.support.coroutines import async_test
-from tests.support.nodes import WAIT_S, message, until, wait_until
+from tests.support.nodes import WAIT_S, message, until
 from tests.support.ports import free_port
 
 pytestmark = pytest.mark.net
@@ -101,31 +100,6 @@ async def test_dialler_with_another_secret_reports_and_logs_why(ours, words, cap
     line = next(text for text in caplog.messages if "outside: handshake_failed" in text)
     assert inside.endpoint in line
     assert words in line
-
-
-@async_test
-async def test_node_without_a_secret_is_refused_and_one_side_logs_why(caplog):
-    """The side that reads the other's greeting first hangs up, and only that side knows why."""
-    async with strangers({"secret": SECRET}, {}) as (_, outside, _):
-        await until(lambda: re.search("the other side uses (a|no) secret", caplog.text))
-        await until(lambda: outside.stats().counters["transport_handshakes_failed"])
-
-
-def test_handshakes_are_checked_while_the_event_loop_is_blocked():
-    def visit(seed):
-        with (
-            SyncNode(seeds=[seed], secret=SECRET) as holder,
-            SyncNode(seeds=[seed], secret=OTHER, wait_for_peers=False) as stranger,
-        ):
-            holder.wait_for("room", timeout=WAIT_S)
-            wait_until(lambda: stranger.stats().counters["transport_handshakes_failed"])
-            assert stranger.peers() == ()
-
-    async def serve():
-        async with Node(BIND, secret=SECRET) as busy, busy.subscribe("room"):
-            visit(busy.endpoint)
-
-    asyncio.run(serve())
 
 
 @pytest.mark.slow

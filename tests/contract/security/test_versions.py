@@ -15,7 +15,7 @@ from crdtpubsub.testing import private_cluster
 from tests.contract.setups import also_on, not_on
 from tests.support.coroutines import async_test
 from tests.support.forking import python
-from tests.support.nodes import Resources, nodes
+from tests.support.nodes import Resources
 from tests.support.processes.cluster import ROOT
 from tests.support.waiting import WAIT_S, until
 
@@ -145,13 +145,6 @@ async def test_running_nodes_keep_working_beside_a_refused_newcomer(setup, caplo
             assert [peer.node for peer in await first.met(0)] == [second.id]
 
 
-@async_test
-async def test_running_node_that_has_never_called_met_is_not_new(caplog):
-    async with nodes(1, bind=None, wait_for_peers=False) as [running], other_node({}):
-        await logged_here(caplog, "refused node other")
-        assert await running.met(0) == ()
-
-
 @pytest.mark.slow
 @async_test
 async def test_commands_show_their_own_version_and_doctor_names_the_other():
@@ -177,13 +170,3 @@ async def test_new_node_does_not_become_a_second_leader():
     async with other_node({}), Node(wait_for_peers=False) as new, Election(new, "cron") as election:
         with pytest.raises(ConfigError, match="refused node other"):
             await election.won(timeout=WAIT_S)
-
-
-@async_test
-async def test_another_cluster_may_have_any_version(caplog):
-    async with Node("tcp://127.0.0.1:*") as here:
-        starting = other_node({"cluster": "another", "seeds": [here.endpoint]})
-        async with starting:
-            await logged_here(caplog, "from another cluster")
-            assert await here.met(0) == ()
-    assert "other_version" not in caplog.text

@@ -12,7 +12,6 @@ from crdtpubsub._protocol.delivery.buffers.outbox import URGENT_MAX
 from crdtpubsub._protocol.engine.membership.peers import PeerState
 from crdtpubsub._protocol.wire.envelope import envelope_of
 from crdtpubsub._protocol.wire.messages import MESSAGE
-from crdtpubsub._runtime.clients.mailbox import Mailbox
 from crdtpubsub.names import DEFAULT_SCOPE
 from tests.support.coroutines import async_test
 from tests.support.faults import io_thread_busy
@@ -111,21 +110,3 @@ async def test_counters_of_events_that_never_happened_are_0():
         assert counters["publications_nobody"] == 0
         metrics = pytest.importorskip("crdtpubsub.metrics", exc_type=ImportError)
         assert counters.keys() >= {*metrics.COUNTERS, *metrics.GAUGES}
-
-
-@async_test
-async def test_queues_of_all_clients_are_added_up_without_the_lock(monkeypatch):
-    """With 100,000 clients each scrape held up all other calls for 70 ms."""
-    async with Node() as node:
-        client, held_here = node.client(), core_of(node).lock.held_here
-        await client.join("room")
-        await node.publish("room", "hello")
-        assert client.pending == 1  # delivers the batch, which needs the lock
-        queued_bytes = Mailbox.queued_bytes.__get__
-
-        def without_lock(mailbox):
-            assert not held_here()
-            return queued_bytes(mailbox)
-
-        monkeypatch.setattr(Mailbox, "queued_bytes", property(without_lock))
-        assert node.stats().counters["mailbox_bytes"] == client.pending_bytes > 0

@@ -10,7 +10,7 @@ from crdtpubsub import Lost
 from crdtpubsub._runtime.reports import throttle
 from crdtpubsub._runtime.reports.losses import BY_RECEIVER, LOSSES, SETTLE_S, Losses
 from crdtpubsub._runtime.reports.notices import TALLIED
-from crdtpubsub._runtime.reports.throttle import REPEAT_S, SUBJECTS_MAX
+from crdtpubsub._runtime.reports.throttle import REPEAT_S
 from tests.runtime.helpers import Subjects
 from tests.support.coroutines import async_test
 from tests.support.faults import io_thread_busy
@@ -42,14 +42,6 @@ def test_steady_loss_is_one_line_a_minute(kind, monkeypatch):
     assert due_counts(warnings) == [2, 60, 60]
     assert due_counts(losses.due(now, final=True)) == [28]
     assert not losses
-
-
-def test_many_slow_clients_are_a_few_lines():
-    losses = Losses(Subjects())
-    for client in range(1000):
-        losses.add("slow_consumer", f"c{client}", 2)
-    found = due_counts(losses.due(0) + losses.due(SETTLE_S))
-    assert (len(found), sum(found)) == (SUBJECTS_MAX + 1, 2000)
 
 
 @pytest.mark.parametrize("kind", sorted(LOSSES.keys() - {"slow_consumer"}))

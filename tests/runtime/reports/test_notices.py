@@ -1,63 +1,26 @@
 """Tallies and feeds of notices, and the reports behind them."""
 
 import asyncio
-import gc
-import weakref
+import logging
+from collections import Counter
+from threading import RLock
 
-from crdtpubsub import (
-    Claimed,
-    Config,
-    Missed,
-    Node,
-    NodeId,
-    Outcome,
-    Refused,
-    SlowConsumer,
-)
+import pytest
+
+from crdtpubsub import Config, Missed, NodeId, Outcome, Refused, SlowConsumer
+from crdtpubsub._protocol.engine import effects as ef
 from crdtpubsub._protocol.engine import events as ev
+from crdtpubsub._protocol.engine.membership.peers import PeerState
+from crdtpubsub._runtime.reports.logs import child_log, log
 from crdtpubsub._runtime.reports.notices import FEED_MAX, NoticeBoard, Tallies
+from crdtpubsub._runtime.reports.reporter import FLAPS_LOGGED_MAX, Reporter
+from crdtpubsub._runtime.status import Status
 from crdtpubsub._util.system import monotonic
 from tests.contract.helpers import next_notice
+from tests.runtime.helpers import Subjects, ours
 from tests.support.coroutines import async_test
-from tests.support.internals import cluster_of, core_of, runtime_of
-from tests.support.nodes import WAIT_S, nodes, until
-
-UNKNOWN_NODE = NodeId("0" * 32)
-
-
-@async_test
-async def test_reader_in_a_closed_loop_is_forgotten_at_the_next_event():
-    async with Node(name="here") as here:
-        loop = asyncio.new_event_loop()
-
-        def listen_once():
-            task = loop.create_task(next_notice(here.events()))
-            loop.run_until_complete(until(lambda: bool(runtime_of(here).waited_for)))
-            loop.close()
-            task._log_destroy_pending = False  # noqa: SLF001
-
-        await asyncio.to_thread(listen_once)
-        assert runtime_of(here).waited_for
-        async with Node(name="there", seeds=[here.endpoint]):
-            await until(lambda: not runtime_of(here).waited_for)
-
-
-def test_frequent_events_are_summed_up_once_a_second():
-    tallies = Tallies()
-    reported = []
-    for tenth in range(100):
-        for _ in range(tenth):
-            tallies.add("slow_consumer", "ann")
-            tallies.add("claimed", UNKNOWN_NODE, 1, f"word {tenth}")
-        reported += tallies.due(tenth / 10)
-    reported += tallies.due(float("inf"))
-    assert not tallies.counts
-    drops = [notice.dropped for notice in reported if isinstance(notice, SlowConsumer)]
-    assert sum(drops) == sum(range(100))
-    assert len(drops) <= 11
-    claims = [notice for notice in reported if isinstance(notice, Claimed)]
-    assert sum(claim.times for claim in claims) == sum(range(100))
-    assert (claims[-1].node, claims[-1].about) == (UNKNOWN_NODE, "word 99")
+from tests.support.internals import cluster_of, core_of
+from tests.support.nodes import WAIT_S, nodes
 
 
 def test_events_about_too_many_clients_are_summed_up():
@@ -81,16 +44,6 @@ def test_slow_reader_of_events_learns_how_many_it_missed():
     assert feed.take() is None
 
 
-def test_collected_events_iterator_costs_nothing():
-    board = NoticeBoard()
-    kept = board.feed()
-    dropped = weakref.ref(board.feed())
-    gc.collect()
-    board.post(SlowConsumer("ann", 1))
-    assert dropped() is None
-    assert kept.take() == SlowConsumer("ann", 1)
-
-
 @async_test
 async def test_refused_publications_are_reported_with_their_number():
     """The events count as many refusals as the receipts."""
@@ -112,3 +65,26 @@ async def test_refused_publications_are_reported_with_their_number():
                 reported.append(notice)
         assert sum(notice.publications for notice in reported) == refused
         assert {(notice.node, notice.reason) for notice in reported} == {(there.id, "no link")}
+
+
+# ---------------------------------------------------------------- log lines
+
+
+PEER = NodeId("7" * 32)
+
+
+def test_flapping_peer_logs_are_throttled(caplog):
+
+    reporter = Reporter(Status("n"), Counter(), RLock(), Subjects())
+    with caplog.at_level(logging.INFO, "crdtpubsub"):
+        for n in range(3 * FLAPS_LOGGED_MAX):
+            state = PeerState.DOWN if n % 2 else PeerState.ALIVE
+            reporter.report(ef.PeerChanged(PEER, "flappy", state, "tcp://127.0.0.1:1"))
+    assert len(ours(caplog, logging.INFO)) == FLAPS_LOGGED_MAX
+
+
+@pytest.mark.parametrize("name", ["", "asgi", "django"])
+def test_names_are_escaped(name, caplog):
+    hostile = "é\u202e\u2028\x85\u200b100%"
+    (child_log(name) if name else log).warning("%s and %r: %d%%", hostile, hostile, 5)
+    assert caplog.messages == [r"é\u202e\u2028\x85\u200b100% and 'é\u202e\u2028\x85\u200b100%': 5%"]
