@@ -23,7 +23,8 @@ def _known_ends(world: World, i: int) -> set[str]:
     ended = {x for p in world.processes for x in (p.node, p.endpoint)}
     ended -= {x for p in world.running() for x in (p.node, p.endpoint)}
     cluster = world.slots[i].engine.cluster
-    bounded = cluster.inbound, cluster.links.address_book, cluster.former.departed
+    # These remember ended nodes on purpose, each up to a limit.
+    bounded = cluster.inbound, cluster.links.address_book, cluster.former.departed, cluster.gaps
     seen, found, unvisited = {*map(id, bounded)}, set(), [cluster]
     while unvisited:
         item = unvisited.pop()
