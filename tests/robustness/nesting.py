@@ -60,7 +60,8 @@ async def read_subscription():
         while True:
             await lend_to_loop(here, messages, receiver)
             await round_trip("first")
-            if receiver._in_tasks and receiver._loan:  # or else the loan has just ended
+            # The loan may have just ended.
+            if receiver._in_tasks and receiver._loan:  # noqa: SLF001
                 break
         for number in range(5):
             run_nested(round_trip(number))
@@ -85,7 +86,7 @@ async def handle_messages(*, is_cancelled):
             calls.append(message.data)
 
         handling = asyncio.create_task(messages.handle(handler))
-        await until(lambda: len(messages._mailbox.bell))
+        await until(lambda: len(messages._mailbox.bell))  # noqa: SLF001
         await here.publish("room", "outer")
         if is_cancelled:
             await until(handling.cancelled)

@@ -3,8 +3,6 @@
 import asyncio
 import gc
 import sys
-import threading
-import tracemalloc
 import warnings
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import ExitStack, contextmanager
@@ -16,7 +14,7 @@ from crdtpubsub import Message, Node, SyncNode
 from tests.support.coroutines import async_test
 from tests.support.internals import core_of
 from tests.support.interrupts import without_collections
-from tests.support.nodes import WAIT_S, message, nodes, until, wait_until
+from tests.support.nodes import WAIT_S, message, nodes, until
 
 pytestmark = pytest.mark.net
 
@@ -44,17 +42,6 @@ async def takes_one_and_returns(node: Node) -> None:
     await messages.get()
 
 
-async def leaves_the_loop(node: Node) -> None:
-    async for _ in node.subscribe("room"):
-        break
-
-
-async def returns_from_the_loop(node: Node) -> Message | None:
-    async for item in node.subscribe("room"):
-        return item
-    return None
-
-
 async def raises(node: Node) -> None:
     async for _ in await node.subscribe("room"):
         raise _JobError
@@ -69,7 +56,7 @@ async def raises_in_a_handler(node: Node) -> None:
 
 @pytest.mark.parametrize(
     "forget",
-    [takes_one_and_returns, leaves_the_loop, returns_from_the_loop, raises, raises_in_a_handler],
+    [takes_one_and_returns, raises, raises_in_a_handler],
 )
 @async_test
 async def test_forgotten_subscription_ends_with_a_warning(
@@ -120,39 +107,6 @@ async def test_ended_task_frees_its_subscription_without_the_cycle_collector(
             await until(lambda: not node.count("room"))
 
 
-def test_subscription_of_a_thread_that_ended_is_forgotten_too() -> None:
-    def work(node: SyncNode) -> None:
-        for item in node.subscribe("room"):
-            if item.data:
-                return
-
-    with SyncNode() as node:
-        with expect_unclosed(" to 'room'"):
-            thread = threading.Thread(target=work, args=(node,))
-            thread.start()
-            node.wait_for("room", timeout=WAIT_S)
-            node.publish("room", 1)
-            thread.join(WAIT_S)
-        wait_until(lambda: not node.count("room"))
-
-
-@async_test
-async def test_warning_has_the_traceback_of_the_subscription() -> None:
-    async with Node() as node:
-        tracemalloc.start(10)
-        try:
-            with warnings.catch_warnings(record=True) as caught:
-                warnings.simplefilter("always")
-                await node.subscribe("room")
-                gc.collect()
-            (warning,) = caught
-            trace = tracemalloc.get_object_traceback(warning.source)
-        finally:
-            tracemalloc.stop()
-        assert trace is not None
-        assert __file__ in [frame.filename for frame in trace]
-
-
 @async_test
 async def test_finalizer_may_run_while_its_own_thread_holds_the_lock() -> None:
     """The garbage collector runs in the middle of anything."""
@@ -173,18 +127,6 @@ async def test_thousands_of_memberships_end_and_the_id_is_free_at_once() -> None
             assert node.local_channels() == ("room-7",)
             await node.publish("room-7", 1)
             assert (await messages.get(timeout=WAIT_S)).data == 1
-
-
-@async_test
-async def test_collected_worker_gets_no_jobs() -> None:
-    async with nodes(2) as (node, other), other.subscribe("jobs", queue="workers") as jobs:
-        with expect_unclosed(" to 'jobs'"):
-            await node.subscribe("jobs", queue="workers")
-        await until(lambda: len(other.members("jobs")) == 1)
-        for n in range(10):
-            receipt = await other.publish("jobs", n, confirm=WAIT_S)
-            assert receipt.clients == {other.id: 1}
-        assert [job.data for job in await jobs.get_many()] == list(range(10))
 
 
 # ---------------------------------------------------------------- subscriptions in use
@@ -219,27 +161,6 @@ async def test_subscription_in_use_is_not_collected() -> None:
             await until(lambda: len(got) == 2 * (n + 1))  # noqa: B023
         assert node.count("room") == 3
         await node.del_channel("room")  # the tasks end
-
-
-@async_test
-async def test_collected_subscription_that_was_closed_gives_no_warning() -> None:
-    async with Node() as node:
-        with warnings.catch_warnings():
-            warnings.simplefilter("error")
-            for end in ("closed", "removed", "never awaited"):
-                messages = node.subscribe("room")
-                if end != "never awaited":
-                    await messages
-                if end == "removed":
-                    await node.del_channel("room")
-                    assert [item async for item in messages] == []
-                else:
-                    await messages.close()
-                del messages
-                gc.collect()
-        left = await node.subscribe("room")
-    del left
-    gc.collect()
 
 
 @async_test

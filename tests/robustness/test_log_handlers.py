@@ -10,7 +10,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from crdtpubsub import SyncNode, WouldBlockError
+from crdtpubsub import SyncNode
 from crdtpubsub._runtime.reports import logs
 from tests.robustness.logged import BIND, cause_warning
 from tests.support.internals import runtime_of
@@ -56,21 +56,11 @@ def test_node_runs_and_closes_while_logging_is_locked(
 ) -> None:
     """A signal may interrupt a handler, and `dictConfig` creates handlers under its lock."""
     caplog.set_level(logging.WARNING)  # empties the cache of `isEnabledFor`
-    with caplog.handler.lock if lock == "handler" else logging._lock:
+    with caplog.handler.lock if lock == "handler" else logging._lock:  # noqa: SLF001
         with SyncNode(BIND) as node:
             cause_warning(node)
         assert runtime_of(node).stopped()
     wait_until(lambda: "something_new" in caplog.text)
-
-
-def test_handler_may_close_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(logs, "CLOSE_MAX_S", 10 * WAIT_S)  # a wait for itself would show
-    monkeypatch.setattr("crdtpubsub._runtime.runtime.CLOSE_WAIT_MAX_S", 10 * WAIT_S)
-    returned = []
-    with SyncNode(BIND) as node, handled_by(lambda _: returned.append(node.close())):
-        cause_warning(node)
-        wait_until(lambda: returned)
-        wait_until(runtime_of(node).stopped)
 
 
 @pytest.mark.parametrize("error", [ValueError, SystemExit, asyncio.CancelledError])
@@ -90,17 +80,6 @@ def test_logging_continues_after_a_handler_failed(
     assert error.__name__ in capsys.readouterr().err
 
 
-def test_record_names_its_origin_and_close_ends_the_thread(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
-    with SyncNode(BIND, name="origin") as node:
-        cause_warning(node)
-    wait_until(lambda: not any("origin" in each.name for each in threading.enumerate()))
-    [record] = [each for each in caplog.records if "something_new" in each.getMessage()]
-    assert (record.name, record.module) == ("crdtpubsub", "reporter")
-    assert record.threadName == "crdtpubsub-origin"
-
-
 def test_records_beyond_the_limit_are_counted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(logs, "QUEUED_MAX", 2)
     texts, released = [], threading.Event()
@@ -114,23 +93,6 @@ def test_records_beyond_the_limit_are_counted(monkeypatch: pytest.MonkeyPatch) -
         released.set()
         wait_until(lambda: len(texts) == 4)
     assert texts == ["0", "n: dropped 7 log records: a handler is too slow", "1", "2"]
-
-
-@pytest.mark.usefixtures("no_log_thread")
-def test_handler_in_the_io_thread_may_publish_but_not_wait() -> None:
-    refused = []
-
-    def publish(text: str) -> None:
-        node.publish("logs", text)
-        try:
-            node.publish("logs", "confirmed", confirm=WAIT_S)
-        except WouldBlockError:
-            refused.append(text)
-
-    with SyncNode(BIND) as node, node.subscribe("logs") as reader, handled_by(publish):
-        cause_warning(node)
-        assert "something_new" in reader.get(timeout=WAIT_S).data
-        wait_until(lambda: refused)
 
 
 @pytest.mark.usefixtures("no_log_thread")

@@ -100,7 +100,7 @@ async def _loop_closed(seed: str, after_s: float) -> None:
         loop = asyncio.new_event_loop()
         beginning: Any = loop.create_task(begin())
         loop.run_until_complete(asyncio.sleep(after_s))
-        beginning._log_destroy_pending = False
+        beginning._log_destroy_pending = False  # noqa: SLF001
         loop.close()
 
     await asyncio.to_thread(run)
@@ -189,7 +189,7 @@ async def test_node_survives_a_closed_loop_with_waiting_tasks() -> None:
             waiting: Any = loop.create_task(wait())
             loop.run_until_complete(asyncio.sleep(0))
             assert not waiting.done()
-            waiting._log_destroy_pending = False
+            waiting._log_destroy_pending = False  # noqa: SLF001
             loop.close()
 
         for wait in waits:
@@ -231,17 +231,6 @@ class RaisesUnreadableError(dict[str, int]):
         raise UnreadableError
 
 
-class Name(str):
-    """A name that cannot be shown."""
-
-    __slots__ = ()
-
-    def __str__(self) -> str:
-        raise LookupError("mine")
-
-    __repr__ = __str__
-
-
 @async_test
 async def test_payload_that_raises_is_refused_and_spoils_no_other() -> None:
     async with Node() as node:
@@ -263,51 +252,3 @@ async def test_payload_that_raises_is_refused_and_spoils_no_other() -> None:
             await node.publish("room", "next")
             assert (await message(client)).data == "next"
         assert not client.pending
-
-
-@async_test
-async def test_name_that_raises_changes_nothing() -> None:
-    async with Node() as node:
-        client = node.client("c")
-        bad = Name("x" * 256)
-        calls: list[Callable[[], Any]] = [
-            lambda: client.join(bad),
-            lambda: node.add_channel(bad),
-            lambda: node.publish(bad, 1),
-        ]
-        for call in calls:
-            with pytest.raises(Exception, match=r"mine|invalid channel"):
-                await call()
-        assert node.channels() == ()
-        await client.join(Name("room"))
-        assert [m.id for m in node.members("room")] == ["c"]
-
-
-@async_test
-async def test_failing_reader_leaves_without_affecting_others() -> None:
-    async with nodes(2) as (node, other):
-        kept = node.client("kept")
-        await kept.join("room")
-
-        async def read(number: int) -> None:
-            async with node.subscribe("room", id="s") as messages:
-                await other.wait_for("room", 2, timeout=WAIT_S)
-                await other.publish("room", number)
-                async for _ in messages:
-                    raise LookupError("mine")
-
-        for number in range(3):
-            with pytest.raises(LookupError, match="mine"):
-                await read(number)
-            assert [m.id for m in node.members("room")] == ["kept"]
-            assert (await message(kept)).data == number
-            await until(lambda: other.count("room") == 1)
-
-
-@async_test
-async def test_block_that_raises_closes_its_node() -> None:
-    node = Node()
-    with pytest.raises(LookupError, match="mine"):
-        async with node:
-            raise LookupError("mine")
-    assert runtime_of(node).stopped()

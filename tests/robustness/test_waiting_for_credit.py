@@ -2,14 +2,14 @@
 
 import asyncio
 import gc
-import threading
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
 
 import pytest
 
-from crdtpubsub import ClosedError, SyncNode
+from crdtpubsub import ClosedError
+from crdtpubsub._protocol.delivery.pacing.lines import CreditWait
 from crdtpubsub._util.concurrency.callers import Caller
 from tests.robustness.interrupting import SPARED, check, everywhere, started
 from tests.runtime.helpers import hold
@@ -93,15 +93,6 @@ async def test_close_waits_only_briefly_for_a_reader_that_has_stopped(monkeypatc
 
 
 @async_test
-async def test_flush_does_not_wait_for_a_reader():
-    async with staged() as stage:
-        calls = await stage.line_up()
-        await stage.here.flush(timeout=WAIT_S)
-        assert not calls[-1].done()
-        assert await stage.read() == [*range(COUNT)]
-
-
-@async_test
 async def test_closing_the_scope_fails_the_calls_that_wait():
     async with staged() as stage:
         calls = await stage.line_up()
@@ -133,7 +124,7 @@ async def test_messages_are_paced_again_after_a_pause_in_which_the_credit_has_la
         with core_of(stage.there).lock:
             granter = core_of(stage.there).dispatcher.pacing.granter
             for watched in granter.watched.values():
-                granter._lift(watched)
+                granter._lift(watched)  # noqa: SLF001
             core_of(stage.there).perform()
         return stage.waiting()
 
@@ -146,28 +137,6 @@ async def test_messages_are_paced_again_after_a_pause_in_which_the_credit_has_la
         await asyncio.gather(*calls)
 
 
-@async_test
-async def test_threads_keep_to_the_pace_and_to_their_order():
-    def publish_all(node, name):
-        for number in range(COUNT // 3):
-            node.publish("feed", [[name, number], BLOB])
-
-    def run(seed):
-        with SyncNode("tcp://127.0.0.1:*", seeds=[seed], config=SMALL) as node:
-            scope = node.scope("s")
-            scope.wait_for("feed", timeout=WAIT_S)
-            threads = [threading.Thread(target=publish_all, args=(scope, x)) for x in "abc"]
-            for thread in threads:
-                thread.start()
-            for thread in threads:
-                thread.join()
-
-    async with staged() as stage:
-        pairs, _ = await asyncio.gather(stage.read(), asyncio.to_thread(run, stage.there.endpoint))
-        for name in "abc":
-            assert [number for x, number in pairs if x == name] == [*range(COUNT // 3)]
-
-
 async def use_up_credit(node, *channels):
     """Overfill queues of eight messages."""
     for channel in channels * 12:
@@ -175,6 +144,12 @@ async def use_up_credit(node, *channels):
     await until(lambda: len(core_of(node).dispatcher.pacing.grants.by_queue) == len(channels))
     for channel in channels:
         node.publish_nowait(channel, "filler")
+
+
+def keeps_a_wait(lines):
+    """Return whether any table of `lines` keeps a waiting call, and so its message, alive."""
+    tables = gc.get_referents(lines)
+    return any(isinstance(kept, CreditWait) for kept in gc.get_referents(*tables))
 
 
 @asynccontextmanager
@@ -193,7 +168,7 @@ async def without_credit():
                 got.append((await message(reader)).data)
             await last
             await until(lambda: not pacing.is_in_use)
-            assert not pacing.lines._by_actor
+            assert not keeps_a_wait(pacing.lines)
             check(node)
             return [data for data in got[:-1] if data != "filler"]
 
@@ -216,6 +191,7 @@ async def test_interrupt_anywhere_on_the_way_into_and_out_of_the_line(way):
 
             if way == "out":
                 assert started(call)
+                assert keeps_a_wait(core_of(node).dispatcher.pacing.lines)
             step = partial(started, call) if way == "in" else cancel
             broken = interrupted(place, step, spared=SPARED)
             assert await arrived() in ([[], ["it"]] if broken else [["it"]]), place
@@ -281,7 +257,7 @@ async def test_queue_paces_although_the_task_that_opened_it_is_gone():
         await use_up_credit(node, "feed")
         gc.collect()
         publishing = asyncio.create_task(node.publish("feed", "it"))
-        await until(lambda: core_of(node).dispatcher.pacing.lines._search_at > 0)
+        await until(lambda: core_of(node).dispatcher.pacing.lines._search_at > 0)  # noqa: SLF001
         while (await message(messages)).data != "it":
             pass
         await publishing

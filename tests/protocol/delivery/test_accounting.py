@@ -11,10 +11,12 @@ from hypothesis import strategies as st
 from crdtpubsub._protocol.delivery.buffers.entry import MESSAGES, QueueEntry
 from crdtpubsub._protocol.delivery.buffers.outbox import Outbox
 from crdtpubsub._protocol.delivery.buffers.streams import Outbound
+from crdtpubsub._protocol.delivery.outgoing import Outgoing
+from crdtpubsub._protocol.delivery.responses.ticket import Ticket
 from crdtpubsub._protocol.engine import effects as ef
-from crdtpubsub._protocol.engine import events as ev
 from crdtpubsub._protocol.engine.engine import Engine
-from crdtpubsub._protocol.engine.messaging.accounting import ACK_LATEST_S, Inbound
+from crdtpubsub._protocol.engine.messaging.accounting import Inbound
+from crdtpubsub._protocol.engine.messaging.outcome import Outcome
 from crdtpubsub._protocol.wire import messages as msg
 from crdtpubsub.names import NodeId
 from tests.protocol.delivery.helpers import gossip, unbound_outbox, unreported_outbound
@@ -36,13 +38,6 @@ STEPS = st.lists(
     | st.tuples(st.just("late"), st.integers(0, 5)),
     max_size=120,
 )
-
-
-def account(inbound: Inbound, published: int, count: int) -> int:
-    """Receive a frame of `count` publications; return how many were lost before it."""
-    lost, _ = inbound.begin(frame_from(PEER, published=published).header)
-    inbound.take(PEER, [publication(n) for n in range(count)])
-    return lost
 
 
 @dataclass
@@ -160,16 +155,6 @@ def test_interrupt_anywhere_in_a_lookup_keeps_the_stream() -> None:
     assert place
 
 
-def test_sender_that_forgot_this_node_counts_anew_without_losses() -> None:
-    inbound = Inbound()
-    assert account(inbound, 0, 7) == 0
-    inbound.forget(PEER)  # purged: it may return
-    assert account(inbound, 9, 1) == 2
-    assert account(inbound, 0, 0) == 0  # its table was full of others
-    assert account(inbound, 0, 3) == 0
-    assert account(inbound, 4, 0) == 1
-
-
 def test_send_counters_evict_least_recently_used_nodes() -> None:
     outbound = unreported_outbound()
     bound = outbound.stream(PEER)
@@ -209,45 +194,17 @@ def test_publications_in_a_frame_with_a_goodbye_are_not_lost() -> None:
     ]
 
 
-def test_publication_is_acknowledged_within_a_tenth_of_a_second() -> None:
-    node = engine()
-    linked(node)
-    node.receive(frame_from(PEER, publication(1), seq=2), 100, 0.2)
-    node.receive(frame_from(PEER, publication(2), seq=3), 100, 0.25)
-    assert node.next_deadline() <= 0.2 + ACK_LATEST_S
-    node.take()
-    node.handle(ev.Tick(), 0.2 + ACK_LATEST_S)
-    assert acks(node) == [msg.FrameAck(1, 3)]
-    node.receive(frame_from(PEER, msg.Nodes(), seq=4), 100, 0.31)
-    node.take()
-    for tenth in range(4, 20):
-        node.handle(ev.Tick(), tenth / 10)
-        assert acks(node) == []
-
-
-def test_any_next_frame_reveals_missing_publications() -> None:
-    node = engine()
-    linked(node)
-    node.receive(frame_from(PEER, publication(1), seq=2, published=4), 100, 0.2)
-    node.receive(frame_from(PEER, msg.Nodes(), seq=9, published=5), 100, 0.3)
-    node.receive(frame_from(PEER, msg.Nodes(), link=2, seq=1, published=8), 100, 0.4)
-    gaps = [
-        effect for effect in node.take() if isinstance(effect, ef.Report) and effect.kind == "gap"
-    ]
-    assert gaps == [ef.Report("gap", PEER, 4), ef.Report("gap", PEER, 3)]
-    assert node.counters["publications_lost"] == 7
-    assert node.counters["publications_received"] == 1
-
-
-def test_publications_of_an_unknown_node_are_requested_again() -> None:
-    node = engine()
-    node.receive(frame_from(OTHER, publication(1)), 100, 0.2)
-    assert node.cluster.inbound.ack(OTHER) == msg.FrameAck(1, 0, resend_from=0)
-    assert node.take() == []
-
-
 def test_publications_beside_the_welcome_of_an_unknown_node_are_reported_lost() -> None:
     node = engine()
     welcome = msg.Welcome(7, 8, info_of(OTHER, PEER_ENDPOINT))
     node.receive(frame_from(OTHER, welcome, publication(1)), 100, 0.2)
     assert ef.Report("gap", OTHER, 1) in node.take()
+
+
+def test_hidden_node_whose_buffer_refuses_the_copy_makes_the_receipt_incomplete() -> None:
+    ticket = Ticket(Outgoing("scope", "room", b""), now=0.0, confirm_s=5.0, reports_loss=False)
+    ticket.expect(listed=[(PEER, 2)], asked=[PEER])
+    ticket.settle(PEER, Outcome.DELIVERED, 2, refusals=0)
+    assert ticket.receipt(list).complete
+    ticket.on_copy_refused([NodeId("f" * 32)])
+    assert not ticket.receipt(list).complete

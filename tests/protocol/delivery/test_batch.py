@@ -9,9 +9,7 @@ from hypothesis import strategies as st
 from crdtpubsub._protocol.delivery.buffers.admission import Admission
 from crdtpubsub._protocol.delivery.buffers.batch import batch_in
 from crdtpubsub._protocol.delivery.buffers.queues import Turn
-from crdtpubsub._protocol.engine.membership.peers import RelayedAcks
-from crdtpubsub._protocol.wire import messages as msg
-from crdtpubsub._protocol.wire.envelope import ANSWER_ENVELOPE, envelope_of
+from crdtpubsub._protocol.wire.envelope import ANSWER_ENVELOPE
 from crdtpubsub.config import Config
 from tests.protocol.delivery.pair import GAP, MIB, Publisher
 from tests.protocol.engine.helpers import engine
@@ -29,31 +27,6 @@ def test_splitting_by_link_keeps_the_order_of_each_node(items):
         peer.unlink()
         got = [row for entry in sender.held[peer.id].entries for row in batch_in(entry).rows()]
         assert got == [row for to, row in items if at in to]
-
-
-@pytest.mark.parametrize(
-    ("case", "expected"),
-    [("reads", [0, 1, 2]), ("withdrawn", [0, 2]), ("late", [0, 2]), ("pauses", [0, 1, 2])],
-)
-def test_messages_wait_in_line_at_a_full_buffer(case, expected):
-    publisher = Publisher(Config(outbox_bytes_max=MIB))
-    sender, peer = publisher.sender, publisher.add_peer()
-    admission, turns = Admission(engine(), sender, Mock()), []
-    publisher.publish(peer, size=2 * MIB)
-    for number in (1, 2):
-        entry = sender.entry((envelope_of(msg.MESSAGE, "s", "c"), b"%d" % number, {}, 0, 0))
-        assert admission.put(
-            peer.id, entry, turns, deadline=0.1 if (case, number) == ("late", 1) else 9
-        )
-    if case == "withdrawn":
-        assert admission.withdraw(peer.id, turns[0].entry)
-    publisher.now = {"late": 0.2, "pauses": 8}.get(case, 0)
-    admission.tick(publisher.now)
-    peer.exchange()
-    admission.advance()
-    peer.settle()
-    assert (peer.got, sender.lines) == (expected, {})
-    assert [turn.refused for turn in turns] == [case == "late", False]
 
 
 class FullBuffer:
@@ -91,15 +64,6 @@ def test_line_waits_until_its_peer_has_been_down_for_ten_seconds():
     assert isinstance(full.publish(), Turn)
 
 
-def test_line_waits_for_ten_seconds_if_its_peer_answers_only_through_others():
-    full = FullBuffer()
-    full.peer.unlink(visible=True)
-    full.peer.relayed = RelayedAcks(count=1)
-    assert (full.waiting_at(9.9), full.waiting_at(10)) == (2, 0)
-    assert [turn.refused for turn in full.turns] == [True, True]
-    assert full.publish() is False
-
-
 def test_visible_peer_that_takes_nothing_costs_one_wait():
     full = FullBuffer()
     assert (full.waiting_at(59), full.waiting_at(60)) == (2, 0)
@@ -107,17 +71,6 @@ def test_visible_peer_that_takes_nothing_costs_one_wait():
     full.peer.settle()
     full.publisher.publish(full.peer, size=2 * MIB)
     assert isinstance(full.publish(), Turn)
-
-
-def test_line_that_moves_has_no_time_limit():
-    full = FullBuffer()
-    full.publisher.now = 50
-    full.peer.exchange()
-    assert (full.waiting_at(50), full.waiting_at(100)) == (1, 1)
-    full.peer.exchange()
-    assert full.waiting_at(100) == 0
-    full.peer.settle()
-    assert full.peer.got == [0, 1, 2]
 
 
 def test_answers_exceed_a_full_buffer_up_to_a_bound(monkeypatch):

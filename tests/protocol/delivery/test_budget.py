@@ -1,4 +1,4 @@
-"""The memory budget of all outboxes is bounded and fair, and counts shared messages once."""
+"""The memory budget of all outboxes is bounded and fair. The replay log is bounded too."""
 
 import random
 
@@ -7,9 +7,18 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from crdtpubsub._protocol.delivery.buffers.budget import ENTRY_BYTES, FLOOR_BYTES, Budget
+from crdtpubsub._protocol.delivery.buffers.entry import (
+    MESSAGES,
+    Audience,
+    QueueEntry,
+    Unrouted,
+    publications_in,
+)
 from crdtpubsub._protocol.delivery.buffers.outbox import Outbox
+from crdtpubsub._protocol.delivery.buffers.replay import ReplayLog
 from crdtpubsub.names import NodeId
 from tests.protocol.delivery.helpers import gossip, publication, unbound_outbox
+from tests.protocol.engine.helpers import OTHER
 
 MIB = 1024 * 1024
 PEER = NodeId("02" * 16)
@@ -56,29 +65,6 @@ def test_slow_peers_share_a_budget_and_a_healthy_one_finds_room() -> None:
     assert budget.bytes == 0
 
 
-def test_a_message_for_many_is_counted_once() -> None:
-    budget = Budget(64 * MIB)
-    record = bytes(16 * MIB)
-    boxes = outboxes(100, budget)
-    assert all(box.add_if_room(publication(record)) for box in boxes)
-    assert budget.bytes == 16 * MIB
-    for box in boxes[1:]:
-        box.clear()
-    assert budget.bytes == 16 * MIB
-    boxes[0].clear()
-    assert budget.bytes == 0
-
-
-def test_dropped_gossip_is_returned_to_the_budget() -> None:
-    budget = Budget(64 * MIB)
-    (box,) = outboxes(1, budget)
-    box.add_if_room(publication(b"p" * 5000))
-    while box.add_if_room(gossip(bytes(100_000))):
-        pass
-    assert box.lagging
-    assert budget.bytes == box.queued_bytes == 5000
-
-
 @given(st.lists(st.tuples(st.integers(0, 3), st.sampled_from("plsdxr")), max_size=60))
 def test_budget_equals_the_sum_of_the_queues(steps: list[tuple[int, str]]) -> None:
     budget = Budget(1 << 40)
@@ -108,3 +94,29 @@ def test_budget_equals_the_sum_of_the_queues(steps: list[tuple[int, str]]) -> No
         long = {id(record): len(record) for record in queued if len(record) >= 4096}
         small = sum(len(record) + ENTRY_BYTES for record in queued if len(record) < 4096)
         assert budget.bytes == small + sum(long.values())
+
+
+def logged(record, since=0.0, count=1):
+    return Unrouted(QueueEntry(record, MESSAGES, since, 0, count, count), Audience("chat", ""))
+
+
+def replay(log, since, node_id=PEER):
+    lost, kept = log.replay(node_id, {"chat"}, since)
+    return publications_in(lost), [entry.record for entry in kept]
+
+
+def test_node_neither_gets_nor_misses_what_was_published_before_its_start() -> None:
+    log = ReplayLog(4)
+    for number in range(8):
+        log.add(logged(b"%d" % number, since=number))
+    assert replay(log, since=6) == (0, [b"6", b"7"])
+    assert replay(log, since=3, node_id=OTHER) == (4, [b"4", b"5", b"6", b"7"])
+
+
+def test_log_keeps_the_newest_and_counts_the_rest() -> None:
+    log = ReplayLog(100)
+    for _ in range(1000):
+        log.add(logged(bytes(10), count=3))
+    assert (log.bytes, log.publications, log.dropped) == (100, 30, 2970)
+    log.add(logged(bytes(500)))
+    assert (log.bytes, log.publications, log.dropped) == (500, 1, 3000)

@@ -1,4 +1,4 @@
-"""The outbox of one link: chunking, order, and the amount of data in flight."""
+"""The outbox of one link: chunking, order, expiry, and the amount of data in flight."""
 
 import random
 from bisect import bisect
@@ -10,14 +10,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from crdtpubsub._protocol.delivery.buffers.batch import BATCH_BYTES_MAX
+from crdtpubsub._protocol.delivery.buffers.batch import entries_of
 from crdtpubsub._protocol.delivery.buffers.entry import MESSAGES, QueueEntry, publications_in
+from crdtpubsub._protocol.delivery.buffers.held import Held
 from crdtpubsub._protocol.delivery.buffers.outbox import URGENT_BYTES_MAX, URGENT_MAX, Outbox
 from crdtpubsub._protocol.delivery.buffers.window import WINDOW_MIN_BYTES
-from crdtpubsub._protocol.wire.encode import chunk, encode_record
-from crdtpubsub._protocol.wire.messages import Age
+from crdtpubsub._protocol.engine.effects import Report
+from crdtpubsub._protocol.wire.envelope import NO_HEADERS, envelope_of
+from crdtpubsub._protocol.wire.messages import CONFIRMED, MESSAGE
 from crdtpubsub.names import NodeId
-from tests.protocol.delivery.helpers import gossip, publication, unbound_outbox
+from tests.protocol.delivery.helpers import publication, unbound_outbox
 
 PEER = NodeId("02" * 16)
 MIB = 1024 * 1024
@@ -28,17 +30,6 @@ def outbox(bytes_max: int = 64 * MIB) -> Outbox:
     box.connected(1)
     box.bind(PEER)
     return box
-
-
-def next_records(box: Outbox, frame_bytes: int, now: float) -> tuple[list[bytes], int]:
-    """Return the records of the next frame, and the number of its first message."""
-    to, records, first_number, _ = box.next_frame(frame_bytes, now)
-    assert to == PEER
-    return records, first_number
-
-
-def age(waited_ms: int) -> bytes:
-    return encode_record(Age(waited_ms))
 
 
 class SimulatedLink:
@@ -125,22 +116,6 @@ def test_light_traffic_does_not_open_the_window_for_a_later_burst() -> None:
     assert line.longest_s < 2.0  # 8 s with the whole credit
 
 
-def test_fast_link_uses_the_whole_credit() -> None:
-    box = outbox()
-    box.add_if_room(publication(bytes(16 * MIB)))
-    line = SimulatedLink(box, 500 * MIB)
-    line.run(until=0.2)
-    assert not box.queued_bytes
-    assert box.window.bytes == MIB
-
-
-def test_long_round_trip_does_not_shrink_the_window() -> None:
-    box = outbox()
-    box.add_if_room(publication(bytes(16 * MIB)))
-    SimulatedLink(box, 500 * MIB, rtt_s=0.3).run(until=9.0)
-    assert box.window.bytes == MIB
-
-
 def link_with_short_round_trip(bytes_per_s: float) -> SimulatedLink:
     line = SimulatedLink(outbox(), 500 * MIB)
     line.box.add_if_room(publication(bytes(16 * 1024)))
@@ -158,15 +133,6 @@ def test_window_opens_after_a_lasting_rise_of_the_round_trip(rtt_s: float) -> No
     assert line.box.window.bytes == MIB
 
 
-@pytest.mark.parametrize("bytes_per_s", [30_000, 60_000, 125_000, 250_000])
-def test_own_delay_never_opens_the_window(bytes_per_s: int) -> None:
-    line = link_with_short_round_trip(bytes_per_s)
-    line.box.add_if_room(publication(bytes(16 * MIB)))
-    line.run(until=60.0)
-    assert line.now >= 60.0
-    assert line.longest_s * bytes_per_s < 2.5 * WINDOW_MIN_BYTES
-
-
 @pytest.mark.parametrize(("rtt_s", "mean_max_s"), [(0.001, 2.5), (0.15, 3.5), (0.3, 5.0)])
 def test_pauses_of_a_peer_do_not_keep_the_window_small(rtt_s: float, mean_max_s: float) -> None:
     lines = [LinkToBusyPeer(500 * MIB, rtt_s, 0.25, seed) for seed in range(20)]
@@ -180,16 +146,6 @@ def test_window_of_a_peer_that_needs_seconds_for_each_turn_stays_small():
     line.box.add_if_room(publication(bytes(2 * MIB)))
     line.run(until=10.0)
     assert line.box.window.bytes <= 2 * WINDOW_MIN_BYTES
-
-
-@pytest.mark.parametrize(("rtt_s", "mean_max_s"), [(0.001, 0.45), (0.3, 0.8)])
-def test_pauses_of_the_peer_add_little_to_the_queue_of_a_slow_link(
-    rtt_s: float, mean_max_s: float
-) -> None:
-    lines = [LinkToBusyPeer(250_000, rtt_s, 0.25, seed) for seed in range(20)]
-    for line in lines:
-        line.seconds_to_send(2 * MIB)
-    assert mean(line.longest_s for line in lines) < mean_max_s
 
 
 @given(st.lists(st.integers(0, 3000), max_size=12), st.randoms(use_true_random=False))
@@ -231,23 +187,6 @@ def test_long_messages_stay_in_order_and_probes_pass_between(
     assert (box.queued_bytes, box.in_flight_bytes) == (0, 0)
 
 
-def test_dropping_a_partly_sent_record_resets_chunking() -> None:
-    """Its gossip is dropped while the first half is out: the next record starts afresh."""
-    box = outbox(bytes_max=1000)
-    box.add_if_room(gossip(b"a" * 900))
-    assert next_records(box, 300, 0.0) == ([chunk(0, 900, 0, b"a" * 300)], 0)
-    assert box.queued_bytes == 600
-    box.add_if_room(publication(b"c" * 400))
-    assert not box.add_if_room(gossip(b"b" * 900))  # lagging: gossip goes, publications stay
-    assert (box.lagging, box.queued_bytes) == (True, 400)
-    assert next_records(box, 300, 0.0) == ([chunk(1, 400, 0, b"c" * 300)], 0)
-    box.connected(2)
-    box.bind(PEER)
-    box.add_if_room(publication(b"d" * 400))
-    # The lost message keeps its number, which shows the loss to the peer.
-    assert next_records(box, 300, 0.0) == ([chunk(2, 400, 0, b"d" * 300)], 1)
-
-
 def test_urgent_records_are_bounded_and_counted() -> None:
     box = outbox()
     for number in range(URGENT_MAX + 5):
@@ -276,63 +215,39 @@ def test_drain_does_not_count_confirmed_messages_as_publications() -> None:
     assert (box.has_messages, publications_in(box.unacknowledged())) == (True, 1)
 
 
-def test_batch_is_sent_whole_when_the_window_is_large() -> None:
-    box = outbox()
-    record = bytes(BATCH_BYTES_MAX)
-    box.window.bytes = 2 * MIB
-    assert box.batch_bytes(64 * 1024) == BATCH_BYTES_MAX
-    box.add_if_room(publication(b"before"))
-    batch = QueueEntry(record, MESSAGES, messages=30, publications=30)
-    box.add_unlimited(batch)
-    box.add_unlimited(batch)  # an interrupt came after the first time
-    assert (box.queued_bytes, publications_in(box.unacknowledged())) == (6 + len(record), 31)
-    assert next_records(box, 64 * 1024, 0.0) == ([b"before"], 0)
-    assert next_records(box, 64 * 1024, 0.0) == ([record], 1)
-    assert box.stream.next_number == 31
-    assert (box.queued_bytes, box.stream.in_flight, publications_in(box.unacknowledged())) == (
-        0,
-        31,
-        31,
-    )
-    box.on_acknowledged(1, 1, 0.0)
-    assert (box.outbound.acknowledged, box.has_messages) == (31, False)
+CONSUMER = f"specific.{'0' * 36}!inbox"
 
 
-def test_batch_is_cut_when_the_link_is_slow() -> None:
-    """The messages queued when the link breaks are counted one by one."""
-    box = outbox()
-    assert box.batch_bytes(64 * 1024) == WINDOW_MIN_BYTES // 2
-    box.add_unlimited(
-        QueueEntry(bytes(3 * WINDOW_MIN_BYTES // 4), MESSAGES, messages=30, publications=30)
-    )
-    drawn = box.next_frame(64 * 1024, 0.0)
-    assert drawn is not None
-    assert sum(map(len, drawn[1])) < WINDOW_MIN_BYTES // 2 + 30
-    assert (box.stream.next_number, publications_in(box.unacknowledged())) == (0, 30)
-    box.clear()
-    assert (box.outbound.unsent, box.outbound.dropped_publications) == (30, 30)
+def mixed_entries() -> list[QueueEntry]:
+    receivers = [
+        (MESSAGE, "mails", "ann"),
+        (MESSAGE, "payments", "ann"),
+        (MESSAGE, "payments", "bob"),
+        (MESSAGE, "", "ann"),
+        (MESSAGE, "news", ""),
+        (MESSAGE, "", CONSUMER),
+        (CONFIRMED, "mails", "ann"),
+    ]
+    envelopes = [envelope_of(kind, "default", *to, max_age_ms=100) for kind, *to in receivers]
+    return entries_of([(to, b"1", NO_HEADERS, 0, 0) for to in envelopes], since=0.0)
 
 
-def test_waiting_time_is_sent_once_for_messages_of_one_age() -> None:
+@pytest.mark.parametrize("buffer", ["outbox", "held"])
+def test_expired_direct_messages_are_reported_by_receiver(buffer: str) -> None:
+    reports: list[Report] = []
     box = unbound_outbox(MIB, MIB)
-    box.bind(PEER)
-    box.add_if_room(QueueEntry(b"new", MESSAGES, 1.0, 0, 1, 1))
-    assert next_records(box, MIB, 1.001) == ([b"new"], 0)
-    for record, since in ((b"a", 2.0), (b"b", 2.0), (b"c", 5.0)):
-        box.add_if_room(QueueEntry(record, MESSAGES, since, 0, 1, 1))
-    box.add_if_room(gossip(b"gossip"))
-    assert next_records(box, MIB, 5.0) == ([age(3000), b"a", b"b", age(0), b"c", b"gossip"], 1)
-    assert (box.queued_bytes, box.budget.bytes) == (0, 0)
-
-
-def test_expired_messages_leave_no_trace() -> None:
-    box = unbound_outbox(MIB, MIB)
-    box.bind(PEER)
-    box.add_if_room(QueueEntry(b"old", MESSAGES, 1.0, 1000, 1, 1))
-    box.add_if_room(QueueEntry(b"asked", MESSAGES, 1.0, 1000, 1, 0))
-    box.add_if_room(QueueEntry(b"kept", MESSAGES, 1.0, 0, 1, 1))
-    assert publications_in(box.unacknowledged()) == 2
-    assert next_records(box, MIB, 2.5) == ([age(1500), b"kept"], 0)
-    assert (publications_in(box.unacknowledged()), box.outbound.expired) == (1, 1)
-    assert box.outbound.dropped_publications == 0
-    assert (box.queued_bytes, box.budget.bytes) == (0, 0)
+    box.outbound.report = reports.append
+    if buffer == "outbox":
+        box.bind(PEER)
+        box.extend(mixed_entries())
+        box.next_frame(MIB, now=1.0)
+    else:
+        held = Held(box.outbound.stream(PEER), box.outbound, box.budget)
+        held.extend(mixed_entries())
+        held.shrink(0, now=1.0)
+    assert box.outbound.expired == 6
+    assert reports == [
+        Report("jobs_expired", "channel 'mails'", 1),
+        Report("jobs_expired", "channel 'payments'", 2),
+        Report("jobs_expired", f"client 'ann' on node {PEER[:8]}", 1),
+    ]

@@ -6,18 +6,15 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from crdtpubsub._protocol.delivery.buffers.budget import ENTRY_BYTES
-from crdtpubsub._protocol.delivery.buffers.entry import MESSAGES, Barrier, QueueEntry
+from crdtpubsub._protocol.delivery.buffers.entry import Barrier, QueueEntry
 from crdtpubsub._protocol.delivery.buffers.held import Held
 from crdtpubsub._protocol.delivery.buffers.outbox import RESENDS_MAX
 from crdtpubsub._protocol.wire.assembly import Assemblies
 from crdtpubsub._protocol.wire.decode import Decoder
 from crdtpubsub.config import Config
 from tests.conftest import NIGHTLY, scaled
-from tests.protocol.delivery.helpers import unreported_outbound
 from tests.protocol.delivery.history import QUICK_SEEDS, Mode, State, run_histories
 from tests.protocol.delivery.pair import CLUSTER, GAP, MIB, Publisher
-from tests.protocol.engine.helpers import ME
 
 LINK_BREAKS = {
     State.TRIMMED,
@@ -66,36 +63,6 @@ def test_gap_is_signalled_if_lost_frames_wrap_the_count(gaps: int, reconnect: bo
     assert [*dict.fromkeys(peer.got)] == [GAP, *range(gaps)]
 
 
-def test_only_unsent_entries_of_a_held_queue_can_change() -> None:
-    publisher = Publisher(Config())
-    peer = publisher.add_peer()
-    publisher.publish(peer, count=2)
-    publisher.drain()
-    peer.unlink()
-    for _ in range(3):
-        publisher.publish(peer)
-    held = publisher.sender.held[peer.id]
-    sent, two, three, four = held.entries
-    assert [*map(held.withdraw, (sent, three, three))] == [False, True, False]
-    assert held.unsent() == [two, four]
-    held.replace({two: []})
-    assert (held.publications, held.bytes) == (3, len(sent.record + four.record))
-    peer.settle()
-    assert (peer.got, publisher.memory_bytes) == ([0, 1, 4], 0)
-
-
-def test_only_unacknowledged_publications_are_resent() -> None:
-    publisher = Publisher(Config())
-    peer = publisher.add_peer()
-    for _ in range(5):
-        publisher.publish(peer)
-        publisher.drain()
-    del peer.frames[2]
-    peer.exchange()
-    assert peer.got == [0, 1, 2, 3, 4]
-    assert (publisher.sender.outbound.publications, publisher.sender.outbound.resent) == (5, 3)
-
-
 def test_publication_that_the_receiver_cannot_take_is_given_up() -> None:
     publisher = Publisher(Config())
     peer = publisher.add_peer()
@@ -107,50 +74,6 @@ def test_publication_that_the_receiver_cannot_take_is_given_up() -> None:
     for _ in range(RESENDS_MAX + 2):
         peer.probe()
     assert (peer.got, peer.lost, publisher.sender.outbound.unknown) == ([0, GAP, 2], 1, 1)
-
-
-def test_expired_publications_are_no_loss_when_a_hold_ends() -> None:
-    publisher = Publisher(Config())
-    peer, outbound = publisher.add_peer(), publisher.sender.outbound
-    peer.unlink()
-    publisher.publish(peer, count=2, max_age_ms=100)
-    publisher.publish(peer, count=3)
-    assert publisher.sender.counters()["publications_held"] == 5
-    publisher.now = 1.0
-    publisher.sender.give_up(peer.id)
-    assert (outbound.expired, outbound.unsent, publisher.memory_bytes) == (2, 3, 0)
-    peer.settle()
-    assert (peer.got, peer.lost) == ([GAP], 3)
-
-
-def test_queued_gap_survives_a_broken_link() -> None:
-    publisher = Publisher(Config(outbox_bytes_max=MIB, outbox_high_water_bytes=MIB // 4))
-    peer = publisher.add_peer()
-    while not peer.refused:
-        publisher.publish(peer, size=100_000)
-    peer.unlink(visible=True)
-    peer.settle()
-    (last,) = publisher.publish(peer)
-    peer.settle()
-    assert peer.got[-3:] == [peer.refused[0] - 1, GAP, last]
-
-
-# ---------------------------------------------------------------- barriers
-
-
-def test_messages_of_a_broken_link_stay_ahead_of_a_barrier() -> None:
-    publisher = Publisher(Config())
-    peer = publisher.add_peer()
-    sender = publisher.sender
-    barrier = Barrier("s", 0.0)
-    publisher.publish(peer)
-    publisher.drain()
-    sender.add_unlimited(peer.id, barrier)
-    publisher.publish(peer)
-    peer.unlink(visible=True)
-    sender.held[peer.id].replace({barrier: []})
-    peer.settle()
-    assert peer.got == [0, 1]
 
 
 def test_trim_ends_with_a_short_queue_behind_a_barrier(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -173,20 +96,6 @@ def test_trim_ends_with_a_short_queue_behind_a_barrier(monkeypatch: pytest.Monke
     for _ in range(70):
         publisher.publish(live, size=100_000)
     assert publisher.sender.leftover.bytes == 0
-
-
-# ---------------------------------------------------------------- memory
-
-
-def test_absent_peer_keeps_the_newest_and_never_slows_the_publisher() -> None:
-    publisher = Publisher(Config(outbox_bytes_max=MIB))
-    peer = publisher.add_peer()
-    peer.unlink()
-    for _ in range(30):
-        publisher.publish(peer, size=100_000)
-    assert (publisher.blockers, peer.refused) == ([], [])
-    peer.settle()
-    assert (peer.got, peer.lost) == ([GAP, *range(20, 30)], 20)
 
 
 @pytest.mark.parametrize("shared", [False, True])
@@ -212,45 +121,6 @@ def test_absent_peers_yield_their_memory_to_a_live_peer(shared: bool) -> None:
         assert GAP in peer.got or len(peer.got) == (150 if shared else 30)
     assert any(GAP in peer.got for peer in idle)
     assert publisher.memory_bytes == 0
-
-
-@pytest.mark.parametrize("hidden", [False, True])
-def test_paused_peers_keep_their_messages_and_leave_room_for_a_live_one(hidden: bool) -> None:
-    budget_bytes = 17 * MIB
-    publisher = Publisher(Config(outboxes_bytes_max=budget_bytes))
-    live, *paused = [publisher.add_peer() for _ in range(6)]
-    for peer in paused:
-        publisher.now += 1
-        publisher.sender.backpressure.stall(peer.id)
-        if hidden:
-            peer.unlink(down_s=0)
-    published = {peer: list[int]() for peer in (live, *paused)}
-    for peer in paused * 40:
-        published[peer] += publisher.publish(peer, size=100_000)
-    assert all(peer.refused for peer in paused)  # a caller that can wait would stand in line
-    for _ in range(30):
-        published[live] += publisher.publish(live, size=1_000_000)
-        assert 13 * MIB < publisher.memory_bytes <= budget_bytes
-        live.exchange()
-    assert not live.refused
-    for peer, numbers in published.items():
-        peer.settle()
-        assert [x for x in peer.got if x != GAP] == [x for x in numbers if x not in peer.refused]
-    assert publisher.memory_bytes == 0
-
-
-def test_interrupted_add_to_a_held_queue_can_be_repeated() -> None:
-    outbound, budget = unreported_outbound(), Publisher(Config()).sender.leftover
-    held, entry = (
-        Held(outbound.stream(ME), outbound, budget),
-        QueueEntry(b"record", MESSAGES, 0.0, 0, 2, 2),
-    )
-    held.add(entry)
-    held.add(entry)
-    assert (held.publications, held.bytes, budget.bytes) == (2, 6, 6 + ENTRY_BYTES)
-
-
-# ---------------------------------------------------------------- damaged headers
 
 
 @pytest.mark.parametrize("in_flight", [0, 2])

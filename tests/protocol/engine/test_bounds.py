@@ -7,7 +7,19 @@ from crdtpubsub._crdt.memberset import MemberSet
 from crdtpubsub._protocol.engine import effects as ef
 from crdtpubsub._protocol.engine import events as ev
 from crdtpubsub._protocol.engine.engine import Engine
+from crdtpubsub._protocol.engine.membership.dial_progress import DialProgress
 from crdtpubsub._protocol.engine.membership.handshake import OWN_ADDRESSES_MAX
+from crdtpubsub._protocol.engine.membership.hidden_strangers import (
+    HIDDEN_STRANGERS_MAX,
+    HiddenStrangers,
+)
+from crdtpubsub._protocol.engine.membership.links import OWED_WELCOMES_MAX, Link
+from crdtpubsub._protocol.engine.membership.peers import RECHECK_S, Admitted, KnownPeer, PeerEvent
+from crdtpubsub._protocol.engine.membership.round_trips import (
+    RECONNECT_MAX_S,
+    ROUND_TRIP_MAX_S,
+    RoundTrips,
+)
 from crdtpubsub._protocol.wire import messages as msg
 from crdtpubsub._protocol.wire.encode import encode_record
 from crdtpubsub._protocol.wire.limits import FRAME_BYTES_MAX
@@ -154,3 +166,39 @@ def test_owner_at_the_member_limit_gets_no_more() -> None:
     rest = remote.delta(node_id(1), (101, 131))
     node.receive(frame_from(node_id(1), msg.Deltas(DEFAULT_SCOPE, (rest,)), seq=153), 100, 0.3)
     assert mine.size(node_id(1)) == 90
+
+
+def test_hidden_strangers_are_bounded() -> None:
+    strangers = HiddenStrangers(Config())
+    for number in range(HIDDEN_STRANGERS_MAX + 2):
+        strangers.add(info_of(number), 0)
+    assert len(strangers.infos()) == HIDDEN_STRANGERS_MAX
+
+
+def test_owed_welcomes_are_bounded_and_echo_the_latest_nonce() -> None:
+    link = Link(at(1), serial=1, progress=DialProgress(0.0))
+    for number in range(OWED_WELCOMES_MAX + 1):
+        link.welcomes.owe(node_id(number), 1)
+    link.welcomes.owe(node_id(0), 2)
+    owed = link.welcomes.take_owed()
+    assert (len(owed), owed[0]) == (OWED_WELCOMES_MAX, (node_id(0), 2))
+    assert link.welcomes.take_owed() == []
+
+
+def test_rechecks_of_a_hidden_peer_are_limited_for_each_reporter() -> None:
+    peer = KnownPeer(node_id(0), info_of(0), Admitted(1))
+    assert not peer.reserve_recheck(node_id(1), 5)
+    assert peer.apply(PeerEvent.CUT_OFF)
+    peer.on_state_changed(PeerEvent.CUT_OFF, 10, 10)
+    assert not peer.reserve_recheck(node_id(1), 10 + RECHECK_S)
+    assert [peer.reserve_recheck(node_id(n), 20) for n in (1, 1, 2)] == [True, False, True]
+
+
+def test_peer_that_pauses_in_its_handshake_gets_bounded_patience() -> None:
+    round_trips = RoundTrips()
+    round_trips.record(node_id(0), 600.0, now=0.0)
+    round_trips.record(node_id(1), 0.1, now=0.0)
+    assert round_trips.longest_s() == ROUND_TRIP_MAX_S
+    assert round_trips.reconnect_s(node_id(0)) == RECONNECT_MAX_S
+    round_trips.forget(node_id(0))
+    assert round_trips.longest_s() == 0.1

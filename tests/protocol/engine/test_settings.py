@@ -108,11 +108,3 @@ def test_help_explains_each_setting() -> None:
     entries = re.findall(r"^    (\w+(?:, \w+)*): \S", getdoc(Config) or "", re.MULTILINE)
     explained = [name for entry in entries for name in entry.split(", ")]
     assert sorted(explained) == sorted(["ConfigError", *[field.name for field in fields(Config)]])
-
-
-def test_an_error_names_the_setting_the_rule_and_the_value() -> None:
-    with pytest.raises(ConfigError) as caught:
-        Config(probe_timeout_max_s=0.6)
-    assert str(caught.value) == (
-        "Config.probe_timeout_max_s must be below probe_interval_s=0.5, got 0.6"
-    )

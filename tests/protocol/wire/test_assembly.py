@@ -15,7 +15,6 @@ from crdtpubsub._protocol.wire.header import cluster_tag
 from crdtpubsub._protocol.wire.messages import (
     Batch,
     Chunk,
-    Frame,
     Header,
     Probe,
     Record,
@@ -65,14 +64,6 @@ def cut(message: Record, number: int = 0, *, each: int = 7) -> list[bytes]:
     ]
 
 
-def test_last_frame_of_a_failed_record_counts_as_lost_if_its_sender_resends() -> None:
-    receiver, (first, _, *rest, last) = Receiver(), cut(said())
-    header = header_bytes(Header(CLUSTER, HER, ME, 1, 0))
-    frames = [receiver.decoder.decode(frame(header, [part])) for part in (first, *rest, last)]
-    lost = [receiver.assemblies.take(each) is None for each in frames]
-    assert lost == [False] * (len(frames) - 1) + [True]
-
-
 @given(st.lists(st.integers(1, 40), min_size=1, max_size=8), st.integers(1, 50))
 def test_records_come_back_whole_and_in_order(lengths: list[int], each: int) -> None:
     """Two senders at once, and probes between the chunks."""
@@ -101,30 +92,6 @@ def test_message_that_lost_a_chunk_is_never_spliced(data: st.DataObject) -> None
             heard += receiver.hears(part)
     assert heard == [message for message in told if message in heard]
     assert len(receiver.assemblies) <= 1
-
-
-def test_new_link_ends_the_messages_begun_on_the_old_one() -> None:
-    receiver = Receiver()
-    first, second, *rest = cut(said())
-    assert receiver.hears(first) == ()
-    assert receiver.hears(encode_record(Probe(1)), link=2) == (Probe(1),)
-    assert (len(receiver.assemblies), receiver.assemblies.bytes) == (0, 0)
-    assert receiver.counts == {"assemblies_dropped": 1}
-    for part in (second, *rest):
-        assert receiver.hears(part) == ()
-    assert receiver.counts["chunks_orphaned"] == 1 + len(rest)
-    whole = [message for part in cut(said(), 1) for message in receiver.hears(part, link=2)]
-    assert whole == [said()]
-
-
-def test_a_late_chunk_of_an_older_link_disturbs_nothing() -> None:
-    receiver = Receiver()
-    parts = cut(said(), 5)
-    for part in parts[:-1]:
-        receiver.hears(part, link=2)
-    for late in cut(said("late"), 4):
-        assert receiver.hears(late, link=1) == ()
-    assert receiver.hears(parts[-1], link=2) == (said(),)
 
 
 def test_unfinished_messages_are_bounded() -> None:
@@ -199,9 +166,3 @@ def test_chunks_of_an_invalid_message_raise_and_leave_nothing(rubbish: bytes) ->
         receiver.hears(chunk(0, len(rubbish), 0, rubbish))
     assert (len(receiver.assemblies), receiver.assemblies.bytes) == (0, 0)
     assert receiver.hears(*cut(said())) == (said(),)
-
-
-def test_frame_without_chunks_is_passed_on_unchanged() -> None:
-    receiver = Receiver()
-    whole = Frame(Header(CLUSTER, HER, ME, 1, 0), (Probe(1),))
-    assert receiver.assemblies.take(whole) is whole

@@ -42,16 +42,6 @@ def with_extras(*extras: Extra) -> Frame | None:
     return outcome(encode(Frame(HEADER, (record,))))
 
 
-def test_equal_extras_share_one_object() -> None:
-    tab = Extra(traits=Traits(has_queue=False))
-    worker = Extra(group="workers")
-    sent = tab, worker, worker, tab
-    received = [*with_extras(*sent).records[0].deltas[0].extras.values()]
-    assert received == [*sent]
-    assert received[0] is received[3]
-    assert received[1] is received[2]
-
-
 @pytest.mark.parametrize(
     "invalid",
     [

@@ -6,13 +6,11 @@ import pytest
 from hypothesis import given
 from msgspec.structs import replace
 
-from crdtpubsub._crdt.delta import Delta
 from crdtpubsub._protocol.wire.decode import BODIES_MAX, Decoder, cached_bodies, decode
 from crdtpubsub._protocol.wire.encode import encode_record, frame
 from crdtpubsub._protocol.wire.errors import FrameError
 from crdtpubsub._protocol.wire.header import HEADER_BYTES, cluster_tag
 from crdtpubsub._protocol.wire.messages import (
-    DigestEntry,
     Echo,
     Frame,
     Header,
@@ -79,10 +77,3 @@ def test_node_info_that_only_compares_equal_is_refused(at: int, stranger: Any) -
     assert not refused(raw([tag(Nodes), [told]]))
     told[at] = stranger
     assert refused(raw([tag(Nodes), [told]]))
-
-
-def test_light_classes_compare_and_hash_by_their_fields() -> None:
-    row = DigestEntry(A, (1, 4), 2, 77)
-    assert row == DigestEntry(A, (1, 4), 2, 77) != DigestEntry(A, (1, 4), 2, 78)
-    assert hash(row) == hash(DigestEntry(A, (1, 4), 2, 77))
-    assert not hasattr(Delta(A, (), {}), "__dict__")

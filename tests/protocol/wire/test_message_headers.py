@@ -1,4 +1,4 @@
-"""The limits of the user's headers, as the decoder enforces them."""
+"""The limits of the user's headers and of a failure's text, as the receiver enforces them."""
 
 import pytest
 
@@ -6,6 +6,7 @@ from crdtpubsub._protocol.wire.decode import ONE_RECORD, Decoder
 from crdtpubsub._protocol.wire.encode import encode_record
 from crdtpubsub._protocol.wire.envelope import envelope_of
 from crdtpubsub._protocol.wire.errors import FrameError
+from crdtpubsub._protocol.wire.failure import pack_failure, read_failure
 from crdtpubsub._protocol.wire.limits import (
     BAGGAGE_BYTES_MAX,
     HEADER_TEXT_BYTES_MAX,
@@ -47,3 +48,16 @@ def test_longest_headers_and_payload_fit_into_a_record():
 def test_overlong_header_is_rejected(headers):
     with pytest.raises(FrameError):
         Decoder(CLUSTER).record(encoded(headers))
+
+
+def test_failure_travels_as_utf_8() -> None:
+    assert pack_failure("n\u00f6") == b"n\xc3\xb6"
+    assert read_failure(b"n\xc3\xb6") == "n\u00f6"
+
+
+def test_received_failure_is_bounded() -> None:
+    assert read_failure(b"x" * 5000) == "x" * 997 + "..."
+
+
+def test_invalid_bytes_of_a_failure_are_replaced() -> None:
+    assert read_failure(b"no\xff") == "no\ufffd"

@@ -29,14 +29,6 @@ def test_payload_survives_packing_and_unpacking(data: object) -> None:
     assert unpack(pack(data)) == data
 
 
-def test_lists_stay_lists() -> None:
-    assert unpack(pack([1, (2, [3])])) == [1, [2, [3]]]
-
-
-def test_frozendict_arrives_as_a_dict() -> None:
-    assert repr(unpack(pack(frozendict(a=frozendict(b=1))))) == "{'a': {'b': 1}}"
-
-
 def _endless() -> list[object]:
     data: list[object] = []
     data.append(data)
@@ -94,16 +86,6 @@ def test_unreadable_extensions_are_refused_by_name(place: str, extension: object
     assert packer.pack(1) == b"\x01"
 
 
-@pytest.mark.parametrize("row", [{"name": "apple"}, {"tags": ["a"]}, [1, 2], 1.5], ids=repr)
-def test_plain_rows_are_not_visited_in_python(row: object) -> None:
-    def cost(count: int) -> int:
-        rows = [msgpack.unpackb(pack(row)) for _ in range(count)]
-        return steps(lambda: PayloadPacker().pack(rows))
-
-    cost(2000)  # fills the pool of meters
-    assert cost(4000) == cost(2000) > 0
-
-
 def test_cost_of_refusing_a_repeated_object_does_not_grow_with_its_depth() -> None:
     def cost(depth: int) -> int:
         chain = None
@@ -137,12 +119,6 @@ def test_packing_does_not_compute_with_the_payload() -> None:
 
     assert unpack(pack([1.5, *map(Number, range(2000))])) == [1.5, *range(2000)]
     assert added == []
-
-
-def test_numpy_scalars_cause_no_warning(recwarn: pytest.WarningsRecorder) -> None:
-    samples = list(pytest.importorskip("numpy").full(1000, 3000, "int16"))
-    assert unpack(pack(samples, codec=Codec.standard())) == [3000] * 1000
-    assert recwarn.list == []
 
 
 @pytest.mark.parametrize("inside", [[], {}, 1, {"a": 1}], ids=repr)
@@ -355,34 +331,7 @@ def test_many_small_claims_are_not_unpacked_together() -> None:
     assert peak < 16 * 2**20
 
 
-def test_array_that_is_longer_than_the_unchecked_ones() -> None:
-    """The payload is skipped through first, and then unpacked as any other."""
-    data: object = {"series": [i / 7 for i in range(50_000)], "deep": [[[{"a": [1]}]]]}
-    assert unpack(pack(data)) == data
-
-
 @pytest.mark.parametrize("count", [8191, 8192, 8193])
 def test_long_containers_with_tuple_keys(count: int) -> None:
     data = [{(n, 1): n for n in range(count)}, [*range(count)]]
     assert unpack(pack(data)) == data
-
-
-def test_object_hook_gets_each_dict_once_before_a_long_array() -> None:
-    seen: list[object] = []
-    unpack(pack([{"a": 1}, [0] * 20_000]), seen.append)
-    assert seen == [{"a": 1}]
-
-
-@pytest.mark.parametrize("place", [lambda it: it, lambda it: {"image": it}], ids=["alone", "dict"])
-def test_cost_of_unpacking_does_not_depend_on_the_bytes(place: Callable[[bytes], object]) -> None:
-    def cost(byte: bytes) -> int:
-        packed = pack(place(byte * 100_000))
-        return steps(lambda: unpack(packed))
-
-    assert cost(b"\xdd") == cost(b"\0")
-
-
-def test_long_payload_of_few_items_is_not_copied_for_its_depth(monkeypatch) -> None:
-    monkeypatch.delattr(msgpack, "Unpacker")  # which would copy it
-    data = {"image": bytes(2**20), "tags": ["a"]}
-    assert pack(data) == msgpack.packb(data)

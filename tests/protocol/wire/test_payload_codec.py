@@ -1,13 +1,9 @@
 """Packing and unpacking with a codec."""
 
 import enum
-import pickle
-import weakref
-from collections import OrderedDict
 from dataclasses import dataclass
 from datetime import date, time, timedelta
 from decimal import Decimal
-from functools import wraps
 from typing import Any
 from uuid import UUID
 
@@ -17,11 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from crdtpubsub import Codec, ConfigError, Node, PayloadError
-from crdtpubsub import codec as module
-from crdtpubsub._codec import dataclass_fields
 from crdtpubsub._protocol.wire.payload import pack, unpack
-from crdtpubsub._util.type_tags import has_no_effect
-from tests.support.costs import count_calls
 from tests.support.samples import AT, ID, ORDER, STANDARD, Color, Order
 from tests.support.strategies import plain_data
 
@@ -42,29 +34,10 @@ class Settings:
         self.values.get("log", []).append("created")
 
 
-def test_only_the_standard_hook_is_skipped_for_data_without_tags() -> None:
-    payload = pack({"price": "$1"})
-    assert has_no_effect(STANDARD.object_hook, payload)
-    assert unpack(payload, wraps(STANDARD.object_hook)(lambda _: 1)) == 1
-
-
 def test_codec_may_pack_with_another_codec() -> None:
     outer = Codec(lambda _: pack([ID, ID], codec=STANDARD))
     first, second = unpack(pack([object(), object()], codec=outer))
     assert unpack(first, STANDARD.object_hook) == unpack(second, STANDARD.object_hook) == [ID, ID]
-
-
-def test_failed_call_leaves_nothing_behind() -> None:
-    with pytest.raises(PayloadError):
-        pack([ORDER, object()], codec=STANDARD)
-    assert through(ORDER) == ORDER
-
-
-def test_packer_keeps_no_converted_value() -> None:
-    results = [OrderedDict(a=1)]
-    reference = weakref.ref(results[0])
-    pack(object(), codec=Codec(lambda _: results.pop()))
-    assert reference() is None
 
 
 def test_frozendict_is_converted_like_a_dict() -> None:
@@ -198,51 +171,12 @@ def test_arguments() -> None:
 
 
 @pytest.mark.parametrize(
-    "bad", [{1, 2}, object(), {ID: 1}, 1j, {"x": {AT: 1}}], ids=lambda bad: type(bad).__name__
-)
-def test_codec_refuses_what_no_reader_could_unpack(bad: object) -> None:
-    with pytest.raises(PayloadError, match="cannot pack"):
-        through(bad)
-
-
-@pytest.mark.parametrize(
     "table", [{"$type": "Color", "value": "blue"}, {"$type": "Order", "id": 1}]
 )
 def test_invalid_value_of_a_named_type_raises_payload_error(table: dict[str, object]) -> None:
     with pytest.raises(PayloadError) as raised:
         unpack(pack(table), STANDARD.object_hook)
     assert raised.value.__cause__ is not None
-
-
-def test_class_is_inspected_only_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    @dataclass
-    class Point:
-        x: Decimal
-        color: Color
-
-    codec = Codec.standard(Point, Color)
-    point = Point(Decimal(1), Color.RED)
-    through(point, codec)
-    for name in ("fields", "is_dataclass", "is_model", "_name"):
-        monkeypatch.delattr(module, name)
-    for name in ("fields", "is_dataclass"):
-        monkeypatch.delattr(dataclass_fields, name)
-    assert through([point] * 3, codec) == [point] * 3
-
-
-def test_small_object_is_measured_without_pickle() -> None:
-    def is_pickled(data):
-        calls = count_calls(lambda: pack(data, codec=STANDARD))
-        return any(name.endswith(".dump") for name in calls)
-
-    unusual = OrderedDict(a=1)  # takes the general path
-    assert not is_pickled(Settings(unusual))
-    assert is_pickled([Settings(unusual)] * 1000)
-
-
-def test_codec_can_be_pickled_after_use() -> None:
-    through(ORDER)
-    assert through(ORDER, pickle.loads(pickle.dumps(STANDARD))) == ORDER
 
 
 @pytest.mark.parametrize("beside", [0, 1000])

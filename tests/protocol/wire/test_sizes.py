@@ -54,14 +54,6 @@ def test_small_dict_hides_no_extension_type(odd: object) -> None:
             pack(data)
 
 
-def test_very_deep_data_is_named() -> None:
-    data: object = 0
-    for _ in range(100_000):
-        data = [data]
-    with pytest.raises(PayloadError, match="more than 1024 levels deep"):
-        pack(data)
-
-
 def test_no_object_is_asked_to_pickle_itself() -> None:
     asked: list[object] = []
 

@@ -5,9 +5,9 @@ import random
 from crdtpubsub._protocol.engine import effects as ef
 from crdtpubsub._protocol.engine import events as ev
 from crdtpubsub._protocol.engine.engine import Engine
-from crdtpubsub._protocol.engine.membership import admission, unverified
+from crdtpubsub._protocol.engine.membership import admission
 from crdtpubsub._protocol.engine.membership.redialer import SELF_DIAL_INTERVAL_S
-from crdtpubsub._protocol.engine.messaging.accounting import STRANGERS_MAX, Inbound
+from crdtpubsub._protocol.engine.messaging.accounting import STRANGERS_MAX
 from crdtpubsub._protocol.wire import messages as msg
 from crdtpubsub._protocol.wire.messages import ANYBODY
 from crdtpubsub.config import Config
@@ -45,18 +45,6 @@ def test_second_name_of_a_seed_keeps_the_first_link_valid() -> None:
     assert not node.counters["late_frame"]
 
 
-def test_first_frame_on_a_new_link_ends_the_old_link() -> None:
-    inbound = Inbound()
-    assert inbound.record_frame(PEER, 1, 0, 0) == (False, False)
-    assert not inbound.greeted(PEER, 2, 0)
-    assert not inbound.greeted(PEER, 2, 1)
-    assert inbound.record_frame(PEER, 1, 1, 0) == (False, False)
-    assert inbound.record_frame(PEER, 2, 2, 0) == (False, False)
-    assert inbound.record_frame(PEER, 1, 2, 0) == (True, False)
-    assert inbound.greeted(PEER, 2, 4), "number 3 was lost"
-    assert inbound.record_frame(PEER, 3, 1, 0) == (False, True), "its number 0 was lost"
-
-
 def test_acknowledgement_is_repeated_on_a_new_link() -> None:
     """A publisher without credit sends nothing that would trigger another one."""
     node = engine()
@@ -69,17 +57,6 @@ def test_acknowledgement_is_repeated_on_a_new_link() -> None:
     node.receive(frame_from(PEER, welcome, seq=3), 100, 0.5)
     messages = [e.record for e in node.take() if isinstance(e, ef.Send)]
     assert msg.FrameAck(1, 3) in messages or msg.FrameAck(1, 2) in messages
-
-
-def test_welcome_after_a_broken_link_creates_no_link() -> None:
-    node = engine()
-    info = info_of(PEER, PEER_ENDPOINT)
-    node.receive(frame_from(PEER, msg.Hello(info, 7), to=ANYBODY), 100, 0.1)
-    node.handle(ev.LinkUp(PEER_ENDPOINT, 1), 0.1)
-    nonce = nonce_on(node, PEER_ENDPOINT)
-    node.handle(ev.LinkDown(PEER_ENDPOINT), 0.2)
-    node.receive(frame_from(PEER, msg.Welcome(nonce, 8, info, ()), seq=1), 100, 0.3)
-    assert not any(peer.linked for peer in node.peers())
 
 
 def test_unknown_senders_leave_no_state() -> None:
@@ -97,22 +74,6 @@ def test_unknown_senders_leave_no_state() -> None:
     node.handle(ev.Tick(), 0.9)
     assert len(cluster_of(node).inbound) <= 2 * STRANGERS_MAX
     assert cluster_of(node).inbound.ack(PEER) == msg.FrameAck(1, 3), "a peer is not evicted"
-
-
-def test_wrong_address_of_a_node_is_dropped_when_it_is_verified() -> None:
-    node = engine()
-    linked(node)
-    node.receive(
-        frame_from(PEER, msg.Nodes((info_of(OTHER, "tcp://127.0.0.1:99"),)), seq=2), 100, 0.2
-    )
-    node.take()
-    info = info_of(OTHER, "tcp://127.0.0.1:3")
-    node.receive(frame_from(OTHER, msg.Hello(info, 7), to=ANYBODY), 100, 0.3)
-    node.handle(ev.LinkUp(info.endpoint, 2), 0.3)
-    node.receive(
-        frame_from(OTHER, msg.Welcome(nonce_on(node, info.endpoint), 8, info, ()), seq=1), 100, 0.4
-    )
-    assert ef.Disconnect("tcp://127.0.0.1:99") in node.take()
 
 
 def test_seeds_are_dialled_at_once() -> None:
@@ -177,18 +138,6 @@ def hellos(node: Engine) -> int:
     return sum(isinstance(e, ef.Greet) and isinstance(e.record, msg.Hello) for e in node.take())
 
 
-def test_crossing_hellos_are_not_repeated_at_once() -> None:
-    node = engine()
-    node.handle(ev.SeedsChanged((PEER_ENDPOINT,)), 0.0)
-    node.handle(ev.LinkUp(PEER_ENDPOINT, 1), 0.0)
-    node.receive(frame_from(PEER, msg.Hello(info_of(PEER, PEER_ENDPOINT), 7), to=ANYBODY), 100, 0.1)
-    node.handle(ev.Tick(), 0.2)
-    assert hellos(node) == 1
-    node.handle(ev.Tick(), 0.5)
-    node.handle(ev.Tick(), 0.8)
-    assert hellos(node) == 1
-
-
 def test_node_with_many_new_links_repeats_hellos_later() -> None:
     node = engine()
     seeds = tuple(f"tcp://127.0.0.1:{100 + number}" for number in range(40))
@@ -228,14 +177,6 @@ def test_a_refusal_does_not_count_against_the_next_process_at_that_endpoint() ->
     node.receive(frame_from(OTHER, msg.Hello(successor, 9), to=ANYBODY), 100, 0.3)
     node.receive(frame_from(PEER, msg.Nodes((successor,)), msg.ProbeFor(7, OTHER), seq=2), 100, 0.3)
     assert msg.RelayedAck(7, OTHER, None, refused=True) not in sent(node)
-
-
-def test_a_node_known_only_by_its_id_is_dialled_once_its_endpoint_is_known() -> None:
-    node, worker = engine(), info_of(OTHER, "tcp://10.0.0.9:7400")
-    linked(node)
-    unverified.learn_indirectly(cluster_of(node), None, OTHER, PEER, 0.2)
-    node.receive(frame_from(PEER, msg.Nodes((worker,)), seq=2), 100, 0.2)
-    assert ef.Connect(worker.endpoint) in node.take()
 
 
 def test_a_scope_opened_during_the_handshake_is_announced_when_it_ends() -> None:

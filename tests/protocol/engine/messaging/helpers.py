@@ -11,14 +11,14 @@ from crdtpubsub.names import NodeId
 A, B, C = (NodeId(letter * 32) for letter in "abc")
 
 
-def turns(seed: int = 1, **grades: Grade) -> RoundRobin:
-    return RoundRobin(Random(seed), lambda owner: grades.get(owner[0], Grade.GOOD))
+def turns(seed: int = 1) -> RoundRobin:
+    return RoundRobin(Random(seed), lambda _: Grade.GOOD)
 
 
-def routed(is_visible=lambda _: True) -> tuple[MemberSet, Router]:
+def routed() -> tuple[MemberSet, Router]:
     members = MemberSet(A)
     all_linked = SimpleNamespace(
-        is_visible=is_visible,
+        is_visible=lambda _: True,
         link_of=lambda owner: f"tcp://{owner[0]}:1",
         is_held=lambda _: False,
         doubts=SimpleNamespace(keeps_log=False),

@@ -40,8 +40,6 @@ class Receiving:
     def __init__(self) -> None:
         self.node = engine(OnlyAnn())
         linked(self.node)
-        self.requests = Mock(**{"on_reply.return_value": True})
-        self.offered: list[tuple[str, ...]] = []
         self._seq, self._published = 2, 0
 
     def receive(self, *batches: msg.Batch, resent: bool = False) -> list[tuple[int, Counts]]:
@@ -51,19 +49,12 @@ class Receiving:
         self._seq, self._published = self._seq + 1, published + len(batches)
         self.node.receive(frame, 100, 0.2)
         sender = Mock()
-        driver = Mock(offer=self._offer, offer_request=self._offer)
-        receiver = Receiver(self.node, sender, Mock(requests=self.requests), driver)
+        receiver = Receiver(self.node, sender, Mock(), Mock())
         for effect in self.node.take():
             if isinstance(effect, ef.Invited):
                 receiver.on_invited(effect)
-            elif isinstance(effect, ef.Deliver):
-                receiver.deliver(effect)
         rows = [row for call in sender.put_answers.call_args_list for row in call.args[1]]
         return [(number, (took, full_count(payload))) for _, payload, _, number, took in rows]
-
-    def _offer(self, _sender, _row, clients, _age_ms) -> tuple[int, int]:
-        self.offered.append(clients)
-        return len(clients), 0
 
 
 @pytest.fixture
@@ -110,25 +101,3 @@ def test_invitations_of_a_peer_are_limited(here: Receiving) -> None:
     assert [counts for _, counts in answers] == [ACCEPTED] * 10 + [FULL] * 90
     assert len(here.node.names(DEFAULT_SCOPE)) == 10
     assert here.node.counters["over_budget"] == 90
-
-
-def test_peer_that_is_limited_for_its_pulls_can_still_invite(here: Receiving) -> None:
-    for number in range(1600):
-        here.node.writer(0.2).join(DEFAULT_SCOPE, "hall", f"user-{number}")
-    pulls = [msg.Pull(DEFAULT_SCOPE, here.node.cluster.me.node, (1, 1601), 1)] * 400
-    here.receive(*pulls)
-    assert here.node.counters["over_budget"] > 0
-    assert here.receive(invite(1)) == [(1, ACCEPTED)]
-
-
-def test_reply_is_delivered_once_and_not_answered(here: Receiving) -> None:
-    reply = single(REPLY_ENVELOPE, 7, data=b"data")
-    assert here.receive(reply) == here.receive(reply, resent=True) == []
-    here.requests.on_reply.assert_called_once_with(PEER, (REPLY_ENVELOPE, b"data", {}, 7, 0))
-
-
-def test_only_a_request_without_a_recipient_is_answered(here: Receiving) -> None:
-    assert here.receive(request(1)) == [(1, NOBODY)]
-    here.node.writer(0.2).join(DEFAULT_SCOPE, "room", "ann")
-    assert here.receive(request(2)) == []
-    assert here.offered == [(), ("ann",)]

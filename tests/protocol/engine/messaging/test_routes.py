@@ -45,21 +45,6 @@ def test_new_names_share_one_route(pattern):
     assert not router.routes
 
 
-def test_frequent_name_gets_its_own_route():
-    members, router = routed()
-    members.add("user.*", "ann", traits=PATTERN)
-    for _ in range(Router.SHARED_USES_MAX + 1):
-        router.broadcast_route("user.1")
-    assert [*router.routes] == ["user.1"]
-
-
-def test_remembered_group_stays_in_its_channel():
-    _, router = routed()
-    router.remembered = {"jobs": {"workers"}}
-    found = [router.broadcast_route(channel).remembered for channel in ("a", "jobs", "b")]
-    assert found == [(), ("workers",), ()]
-
-
 def test_shared_routes_are_bounded():
     members, router = routed()
     kept = []

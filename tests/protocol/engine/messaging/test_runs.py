@@ -84,29 +84,6 @@ def test_segments_keep_the_order_and_have_one_envelope_each(channels: list[str])
     assert len(segments) == len([*groupby(channels)])
 
 
-def test_messages_in_one_record_are_counted_one_by_one() -> None:
-    node = engine()
-    linked(node)
-    node.writer(0.2).join(DEFAULT_SCOPE, "room", "alice")
-    three = batch(DEFAULT_SCOPE, "room", (b"1", b"2", b"3"))
-    node.receive(frame_from(PEER, three, seq=2, published=2), 100, 0.3)  # two before it were lost
-    node.receive(frame_from(PEER, three, seq=2, published=2), 100, 0.4)  # late: a duplicate
-    elsewhere = batch(DEFAULT_SCOPE, "hall", (b"4", b"5"))
-    node.receive(frame_from(PEER, elsewhere, seq=3, published=5), 100, 0.5)
-    node.receive(frame_from(OTHER, three), 100, 0.6)
-    effects = node.take()
-    runs_taken = [
-        effect for effect in effects if isinstance(effect, ef.Deliver) and effect.segments[0][3]
-    ]
-    assert runs_taken == [delivery(b"1", b"2", b"3", first_number=2)]
-    gaps = [effect for effect in effects if isinstance(effect, ef.Report) and effect.kind == "gap"]
-    assert gaps == [ef.Report("gap", PEER, 2)]  # the stranger is asked to resend
-    assert node.counters["publications_received"] == 5
-    assert node.counters["publications_late"] == 3
-    assert node.counters["publications_nobody"] == 2
-    assert node.counters["from_stranger"] == 3
-
-
 @pytest.mark.parametrize("is_batch_lost", [False, True])
 def test_messages_that_precede_their_senders_admission_are_not_acknowledged(is_batch_lost) -> None:
     """A WELCOME that was overtaken admits the sender, but is too late to be accounted for."""

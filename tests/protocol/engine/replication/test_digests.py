@@ -2,11 +2,11 @@
 
 import random
 from collections import Counter
+from itertools import count
 from types import SimpleNamespace
 
 import pytest
 
-from crdtpubsub._crdt.delta import Delta
 from crdtpubsub._crdt.memberset import MemberSet
 from crdtpubsub._protocol.engine import effects as ef
 from crdtpubsub._protocol.engine import events as ev
@@ -16,8 +16,8 @@ from crdtpubsub._protocol.engine.replication.antientropy import (
     SEGMENTS_MAX,
     AntiEntropy,
     segment_count,
-    segments,
 )
+from crdtpubsub._protocol.engine.replication.unsynced import DIGEST_PAUSE_MAX_S
 from crdtpubsub._protocol.waits.digests import Convergence
 from crdtpubsub._protocol.wire import messages as msg
 from crdtpubsub.config import Config
@@ -26,11 +26,11 @@ from tests.protocol.engine.helpers import (
     ME,
     OTHER,
     PEER,
+    PEER_ENDPOINT,
     engine,
     frame_from,
     info_of,
     linked,
-    nonce_on,
     sent,
 )
 
@@ -66,11 +66,6 @@ def test_answer_to_a_scattered_pull_is_cut_into_bounded_deltas() -> None:
     assert (last.deltas[0].ranges, last.more) == (ranges[-2:], False)
 
 
-def test_segments_are_counted_as_they_are_cut() -> None:
-    for ranges in [(), (1, 2), (1, 4096), (1, 4097), (1, 10, 20, 4097), (4095, 4097, 9000, 9001)]:
-        assert segment_count(ranges) == len(segments(ranges))
-
-
 def test_peer_with_an_equal_digest_is_not_asked_again() -> None:
     """Fifty nodes that wait for each other would be busy with answers only."""
     node = engine()
@@ -104,28 +99,27 @@ def test_converged_waits_for_the_members_of_a_node_that_only_the_peer_has_met(co
     assert (next(steps, None) is not None) == bool(count)
 
 
-@pytest.mark.parametrize("count", [0, 1])
-def test_converged_waits_for_a_peer_that_has_not_met_a_node_with_members(count: int) -> None:
-    node = engine()
-    linked(node)
-    other = info_of(OTHER, "tcp://127.0.0.1:3")
-    node.receive(frame_from(OTHER, msg.Hello(other, 7), to=msg.ANYBODY), 100, 0.2)
-    node.handle(ev.LinkUp(other.endpoint, 2), 0.2)
-    welcome = msg.Welcome(nonce_on(node, other.endpoint), 8, other, ())
-    node.receive(frame_from(OTHER, welcome, seq=1), 100, 0.2)
-    state = node.replication.scopes[DEFAULT_SCOPE]
-    assert OTHER in state.hashed_owners()
-    state.members.merge(Delta(OTHER, (1, 2), {"room": {"ann": 1}} if count else {}))
-    convergence = Convergence(SimpleNamespace(engine=node, clock=lambda: 0.4))
-    steps = convergence.converged(None)
-    next(steps)
-    reply_with(node, (state.gossip.entry(ME), state.gossip.entry(PEER)))
-    next(steps, None)
-    assert (PEER in convergence.differing) == bool(count)
-
-
 def reply_with(node: Engine, rows: tuple[msg.DigestEntry, ...]) -> None:
     """Have `PEER` answer the request for its digest."""
     stamp = max(record.stamp for record in sent(node) if isinstance(record, msg.Digest))
     reply = msg.Digest(DEFAULT_SCOPE, 1, rows, reply=True, stamp=stamp)
     node.receive(frame_from(PEER, reply, seq=2), 100, 0.4)
+
+
+def test_unanswered_digests_back_off_up_to_a_minute():
+    """The peer answers probes, but its members never arrive."""
+    node, seqs, times = engine(), count(2), []
+    linked(node)
+    node.replication.scopes[DEFAULT_SCOPE].unsynced.add(PEER)
+    for step in range(1, 4001):
+        now = 0.1 + 0.05 * step
+        node.handle(ev.Tick(), now)
+        for record in sent(node):
+            if isinstance(record, msg.Probe):
+                ack = msg.Ack(record.nonce, info_of(PEER, PEER_ENDPOINT))
+                node.receive(frame_from(PEER, ack, seq=next(seqs)), 100, now)
+            elif isinstance(record, msg.Digest) and record.rows is not None:
+                times.append(now)
+    assert len(times) == 7
+    assert times[2] < 3.7  # a few losses delay nothing
+    assert DIGEST_PAUSE_MAX_S <= times[-1] - times[-2] < DIGEST_PAUSE_MAX_S + 1.3

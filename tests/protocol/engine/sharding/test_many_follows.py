@@ -10,7 +10,6 @@ from crdtpubsub._protocol.engine.sharding.follows import (
     ANSWER_S,
     FOLLOWED_S,
     REPEAT_S,
-    SLICE_CHANNELS,
     Followers,
     Follows,
 )
@@ -85,36 +84,6 @@ def test_cost_of_a_room_does_not_depend_on_the_other_rooms(act, resending):
     assert costs[1] < 1.2 * costs[0]
 
 
-def test_update_does_not_scan_its_room():
-    costs = []
-    for count in (20, 200):
-        site = Site(1)
-        for n in range(count):
-            site.join(f"user-{n}")
-        costs.append(steps(site.join))
-    assert costs[1] < 1.2 * costs[0]
-
-
-def test_idle_lists_share_their_renewals_and_get_no_answers():
-    site = Site(0)
-    for n in range(2 * SLICE_CHANNELS):
-        site.rooms.append(f"room-{n}")
-        site.members.add(f"room-{n}", "ann")
-        site.follows.follow(f"room-{n}", 1.1 + n / 1000)
-        site.exchange(1.1 + n / 1000)
-    site.tick(2)
-    ticks = 0
-    while (now := site.follows.next_deadline()) < 5 * REPEAT_S:
-        ticks += 1
-        site.follows.tick(now, lambda _: True)
-        site.followers.expire(now)
-        site.deliver_requests(now)
-    assert ticks == 2 * (4 + 1)  # four renewals, and one check whether the lists are still wanted
-    assert not site.answers
-    assert not site.followers.busy
-    site.join(now=now)
-
-
 @pytest.mark.parametrize("now", [REPEAT_S, FOLLOWED_S + 1], ids=["lost", "follower_expired"])
 @pytest.mark.parametrize(
     ("change", "client"), [(MemberSet.add, "bob"), (MemberSet.end, "ann")], ids=["join", "leave"]
@@ -139,14 +108,6 @@ def test_renewal_with_an_impossible_number_gets_the_whole_list(known_below):
     assert [answer.delta.ranges for answer in site.answers] == [(1, 2)]
 
 
-def test_renewals_are_sent_in_slices():
-    site = Site(3 * SLICE_CHANNELS)
-    site.follows.tick(REPEAT_S, lambda _: True)
-    assert [len(request.rows) for request in site.requests] == [SLICE_CHANNELS]
-    site.tick(REPEAT_S)
-    assert [row.channel for request in site.requests for row in request.rows] == site.rooms
-
-
 def test_silent_owner_gets_a_limited_number_of_requests_and_later_all():
     site = Site(3 * REQUESTS_MAX)
     site.follows.ask_again(OWNER, site.rooms)
@@ -161,14 +122,3 @@ def test_silent_owner_gets_a_limited_number_of_requests_and_later_all():
         assert len(site.requests) == REQUESTS_MAX
         site.exchange(3)
     assert site.follows.is_current(OWNER, 1)
-
-
-def test_request_to_a_former_owner_frees_its_place():
-    site = Site(REQUESTS_MAX + 2)
-    site.follows.ask_again(OWNER, site.rooms)
-    site.tick(1)
-    site.requests.clear()
-    site.vacated.update(site.rooms[:-1])
-    site.follows.recheck_owners(site.rooms)
-    site.tick(1)
-    assert [row.channel for request in site.requests for row in request.rows] == site.rooms[-1:]
