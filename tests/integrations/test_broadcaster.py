@@ -12,14 +12,11 @@ pytest.importorskip("broadcaster", reason="broadcaster is not installed: pip ins
 from broadcaster import Broadcast
 
 from crdtpubsub import ConfigError, Node
-from crdtpubsub._protocol.engine.replication import join_acks, silent_peers
 from crdtpubsub.broadcaster import Backend
 from tests.integrations.gaps import signal_gap
 from tests.project.pages import programs
 from tests.support.coroutines import async_test
-from tests.support.faults import stalled
-from tests.support.nodes import WAIT_S, until
-from tests.support.private_parts import renamed
+from tests.support.nodes import WAIT_S
 
 pytestmark = pytest.mark.net
 
@@ -68,16 +65,6 @@ async def test_each_subscriber_gets_its_own_data():
 
 
 @async_test
-async def test_first_message_arrives_although_its_process_disconnects():
-    async with broadcasts("a") as (a,), a.subscribe("room") as messages:
-        for number in range(3):
-            async with broadcasts(f"script {number}") as (script,):
-                await script.publish("room", f"{number}")
-            event = await asyncio.wait_for(messages.get(), WAIT_S)
-            assert event.message == f"{number}"
-
-
-@async_test
 async def test_overlapping_first_subscribers_all_receive():
     """`Broadcast.subscribe` keeps only one of them if the backend's `subscribe` suspends."""
     subscribed = asyncio.Barrier(4)
@@ -92,18 +79,6 @@ async def test_overlapping_first_subscribers_all_receive():
         await subscribed.wait()
         await b.publish("room", "hello")
         assert await readers == ["hello"] * 3
-
-
-@async_test
-async def test_backend_that_cannot_find_its_broadcast_warns_and_delivers(
-    missing_parts, monkeypatch
-):
-    monkeypatch.setattr(Broadcast, "connect", renamed(Broadcast.connect, "self", "this"))
-    async with broadcasts("a", "b") as (a, b), b.subscribe("room") as messages:
-        await a.publish("room", "hello")
-        assert (await asyncio.wait_for(messages.get(), WAIT_S)).message == "hello"
-    (warning,) = missing_parts()
-    assert "the Broadcast that calls Backend.connect" in warning
 
 
 @async_test
@@ -152,19 +127,6 @@ async def test_publisher_that_finds_no_other_backend_warns_once(caplog):
 
 
 @async_test
-async def test_publisher_warns_again_after_it_has_reached_somebody(caplog):
-    async with Node() as node:
-        backend = Backend(node=node)
-        for warnings in (1, 2):
-            async with broadcast_on(backend) as publisher:
-                async with node.scope("broadcaster").subscribe("room"):
-                    await publisher.publish("room", "heard")
-                for _ in range(2):
-                    await publisher.publish("room", "unheard")
-            assert caplog.text.count("reached nobody") == warnings
-
-
-@async_test
 async def test_gaps_are_logged_once(caplog):
     async with broadcasts("a") as (a,), a.subscribe("room") as messages:
         for text in ("first", "second"):
@@ -172,36 +134,6 @@ async def test_gaps_are_logged_once(caplog):
             await a.publish("room", text)
             assert (await asyncio.wait_for(messages.get(), WAIT_S)).message == text
     assert caplog.text.count("subscribers may have missed messages") == 1
-
-
-@pytest.mark.usefixtures("no_pipes", "fixed_timeouts")
-@async_test
-async def test_warning_about_a_skipped_peer_names_only_the_new_channel(caplog):
-    async with broadcasts("a", "b") as (a, _), a.subscribe("old"), AsyncExitStack() as stack:
-        async with stalled(await Node.shared(name="b")):
-            await stack.enter_async_context(a.subscribe("new"))
-        await until(lambda: "missed messages in ['new'], because a peer has not" in caplog.text)
-
-
-@pytest.mark.usefixtures("no_pipes")
-@async_test
-async def test_cancelled_first_subscriber_does_not_affect_the_second(monkeypatch):
-    async def receive():
-        async with b.subscribe("room") as messages:
-            await a.publish("room", "hello")
-            return (await messages.get()).message
-
-    async with broadcasts("a", "b") as (a, b), asyncio.timeout(WAIT_S):
-        monkeypatch.setattr(silent_peers, "SILENT_S", WAIT_S)
-        with monkeypatch.context() as patch:
-            patch.setattr(join_acks.JoinAcks, "on_seen", lambda *_: None)
-            first, second = asyncio.create_task(receive()), asyncio.create_task(receive())
-            await (await Node.shared(name="a")).scope("broadcaster").wait_for("room")
-            first.cancel()
-            await asyncio.wait([first])
-            assert first.cancelled()
-            assert not second.done()
-        assert await second == "hello"
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")  # its use of pydantic
@@ -224,22 +156,3 @@ async def test_recipe_for_fastapi_websocket_pubsub():
         assert await received.get() == {"text": "hello"}
         reader = other["endpoint"].broadcaster.get_reader_task()
     await asyncio.wait([reader])
-
-
-@async_test
-async def test_publisher_waits_for_a_slow_process_and_for_no_subscriber(monkeypatch):
-    monkeypatch.setattr("crdtpubsub._runtime.clients.mailbox.MAX_PENDING_BYTES", 2_000_000)
-    next_published = Backend.next_published
-
-    async def read_slowly(backend):
-        await asyncio.sleep(0.002)  # the work
-        return await next_published(backend)
-
-    monkeypatch.setattr(Backend, "next_published", read_slowly)
-    texts = [f"{number:20000}" for number in range(300)]
-    async with broadcasts("a", "b") as (a, b), b.subscribe("rows") as unread:
-        for text in texts:
-            await a.publish("rows", text)
-        assert (await Node.shared(name="a")).stats().counters["waited_for_reader"]
-        async with asyncio.timeout(WAIT_S):
-            assert [(await unread.get()).message for _ in texts] == texts

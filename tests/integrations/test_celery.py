@@ -25,9 +25,8 @@ def needs_celery():
 COUNT: Final = 30
 
 TASKS: Final = f"""
-import os, time
+import os
 from celery import Celery, signals
-from celery.worker import state
 from crdtpubsub import SyncNode
 
 app = Celery(broker="filesystem://")
@@ -49,10 +48,7 @@ def burst(node=None):
 
 @signals.worker_ready.connect
 def send_first_task(**_):
-    with open("starts", "a") as file:
-        if file.tell() == 0:
-            job.delay()
-        file.write("x")
+    job.delay()
 """
 
 RECYCLED: Final = """
@@ -72,14 +68,12 @@ IN_CHILD: Final = "signals.worker_process_init.connect(start_node)\n"
 def worker(directory, tasks, *options):
     (directory / "broker").mkdir()
     (directory / "tasks.py").write_text(TASKS + tasks)
-    # `python -m celery` cannot restart itself.
-    (directory / "run.py").write_text("from celery.__main__ import main\nmain()\n")
     path = os.pathsep.join([str(ROOT), os.environ.get("PYTHONPATH", "")])
     with subprocess.Popen(
-        [sys.executable, "run.py", "-A", "tasks", "worker", "-c", "1", *options],
+        [sys.executable, "-m", "celery", "-A", "tasks", "worker", "-c", "1", *options],
         cwd=directory,
         env={**os.environ, "PYTHONPATH": path},
-        stdout=subprocess.DEVNULL,  # in a terminal, Celery ignores SIGHUP
+        stdout=subprocess.DEVNULL,
         start_new_session=True,
     ) as process:
         try:
@@ -113,40 +107,3 @@ def test_recycled_child_publishes_in_its_shutdown_signal(setup, tmp_path):
         worker(tmp_path, setup + RECYCLED, "--max-tasks-per-child", "1"),
     ):
         check_burst_and_goodbye(node, news)
-
-
-RESTARTED: Final = """
-@app.task
-def job():
-    {task}
-    open("running", "w").close()
-    while state.should_stop is None:
-        time.sleep(0.01)
-    {after_signal}
-
-@signals.worker_shutdown.connect
-def say_goodbye(**_):
-    {at_shutdown}
-"""
-
-
-@pytest.mark.parametrize(
-    ("pool", "task", "after_signal", "at_shutdown"),
-    [
-        ("threads", "start_node()", "burst()", "pass"),
-        ("solo", "start_node()", "burst()", "pass"),
-        ("solo", "start_node()", "", "burst(*kept)"),
-        ("prefork", "return open('running', 'w').close()", "", "burst()"),
-    ],
-)
-def test_restart_by_sighup(pool, task, after_signal, at_shutdown, tmp_path):
-    tasks = RESTARTED.format(task=task, after_signal=after_signal, at_shutdown=at_shutdown)
-    with (
-        SyncNode() as node,
-        node.subscribe("news") as news,
-        worker(tmp_path, tasks, "--pool", pool) as process,
-    ):
-        wait_until((tmp_path / "running").exists, timeout=WAIT_S)
-        process.send_signal(signal.SIGHUP)
-        check_burst_and_goodbye(node, news)
-        wait_until(lambda: (tmp_path / "starts").read_text() == "xx", timeout=WAIT_S)

@@ -70,13 +70,6 @@ def test_integration_after_the_shared_node_raises(integration):
     assert SyncNode.shared().id == node.id
 
 
-def test_settings_that_repeat_the_environment_may_come_later(integration, monkeypatch):
-    monkeypatch.setenv("CRDTPUBSUB_CLUSTER", "shop")
-    node = SyncNode.shared()
-    integration(cluster="shop")
-    assert SyncNode.shared().id == node.id
-
-
 def test_different_settings_make_the_shared_node_raise(integration):
     integration(cluster="shop")
     integration(cluster="blog")

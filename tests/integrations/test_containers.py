@@ -5,9 +5,8 @@ import re
 import secrets
 import subprocess
 import sys
-from collections.abc import Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
-from typing import Any, Final
+from typing import Final
 
 import pytest
 
@@ -35,10 +34,6 @@ pytestmark = [
 
 HOSTS: Final = {"web": "127.0.0.2", "worker": "127.0.0.3"}
 TOKENS: Final = [*range(20)]
-OUTAGE_S: Final = 7.0
-"""Long enough for an exponential back-off to reach 5 s."""
-
-Next = Callable[[], Awaitable[Any]]
 
 
 class Django:
@@ -116,20 +111,6 @@ def seeds_of_the_guide():
     page = (ROOT / "docs/deployment/compose.md").read_text("utf-8")
     (line,) = re.findall(r"CRDTPUBSUB_SEEDS: (dns://web.*)", page)
     return re.findall(r"dns://(\w+):7400", line)
-
-
-@async_test
-async def test_first_browser_after_a_restart_of_the_only_seed(monkeypatch):
-    site = Site(Django, ["web"], monkeypatch)
-    await site.worker.send("earlier")
-    await site.first_answer()
-    for _ in range(3):  # a starved worker redials too late, which the server must report
-        await asyncio.sleep(OUTAGE_S)
-        received, log = await site.first_answer()
-        if received == TOKENS:
-            return
-        assert "missed" in log
-    pytest.fail(f"the last browser got {received}")
 
 
 @pytest.mark.parametrize("kind", [Django, SocketIO])

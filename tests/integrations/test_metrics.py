@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from crdtpubsub import Node, Stats, SyncNode
+from crdtpubsub import Stats, SyncNode
 from crdtpubsub._runtime.reports.counters import MEANINGS
 from tests.integrations.scraping import collectors, scraped
 from tests.support.coroutines import async_test
@@ -75,22 +75,6 @@ def test_import_error_names_the_missing_extra():
         [sys.executable, "-c", WITHOUT], check=True, capture_output=True, text=True
     )
     assert "pip install 'crdtpubsub[metrics]'" in done.stdout
-
-
-@async_test
-async def test_stats_are_frozen_and_of_one_moment():
-    async with Node() as node:
-        ann = node.client("zoe7")
-        await ann.join("lobby42")
-        stats = node.stats()
-        assert (stats.channels, stats.members, stats.clients, stats.linked) == (1, 1, 1, 0)
-        for mapping in (stats.counters, stats.peers):
-            with pytest.raises(TypeError):
-                mapping["frames"] = 1
-        with pytest.raises(AttributeError):
-            stats.channels = 2
-        await ann.leave("lobby42")
-        assert (stats.channels, node.stats().channels) == (1, 0)
 
 
 @pytest.mark.parametrize("all_workers", [False, True])

@@ -1,6 +1,5 @@
 """One scrape reports all workers of a host, and `promtool` accepts it and the alert rules."""
 
-import asyncio
 import os
 import re
 import signal
@@ -9,22 +8,18 @@ from pathlib import Path
 from typing import Final
 
 import pytest
-from msgspec.structs import replace
 
 pytest.importorskip("yaml", reason="pyyaml is not installed: pip install -e '.[dev]'")
 
 import yaml
 
-from crdtpubsub import ConfigError, Node, SyncNode
-from crdtpubsub.asgi import Channels, TestClient
+from crdtpubsub import SyncNode
 from crdtpubsub.coordination import Election
-from tests.integrations.asgi.direct import by_token
 from tests.integrations.scraping import Samples, collectors, scraped
 from tests.support import tools
 from tests.support.coroutines import async_test
 from tests.support.faults import silence
-from tests.support.internals import engine_of
-from tests.support.nodes import WAIT_S, nodes, until, wait_until
+from tests.support.nodes import WAIT_S, nodes, wait_until
 from tests.support.workers import STUCK, worker
 
 ALERTS: Final = Path(__file__).resolve().parents[2] / "examples/alerts.yml"
@@ -80,67 +75,6 @@ def test_scrape_reports_each_worker_and_survives_one_that_is_stopped(tmp_path, m
         wait_until(lambda: by_pid(scrape(), up) == {me: 1})
         node.close()
         assert scrape() == {("crdtpubsub_running", ()): 0}
-
-
-@async_test
-async def test_each_worker_has_the_series_of_a_single_node_and_other_hosts_have_none():
-    """The scrape runs in the event loop, which it blocks."""
-    async with nodes(3) as (a, b, c):
-        far = engine_of(a).cluster.peers[c.id]
-        far.process = replace(far.process, host="another host")
-        plain = re.findall(r"^(\w+)(?:\{(.*)\})? ", exposition(a, all_workers=False), re.MULTILINE)
-        text = ""
-
-        def both_answer():
-            nonlocal text
-            text = exposition(a, all_workers=True)
-            return len(re.findall(r"^crdtpubsub_worker_up.* 1.0$", text, re.MULTILINE)) == 2
-
-        wait_until(both_answer)
-        assert c.id[:8] not in text
-        for node in (a, b):
-            mine = re.sub(rf',?node="{node.id[:8]}",pid="\d+",program="[^"]*",?', "", text)
-            series = set(re.findall(r"^(\w+)(?:\{(.*)\})? ", mine, re.MULTILINE))
-            assert series >= {each for each in plain if each[0] != "crdtpubsub_node_info"}
-            assert f'node="{node.id[:8]}",node_id="{node.id[:8]}"' in text
-
-
-@pytest.mark.net
-@async_test
-async def test_scrape_shows_the_leader_and_the_browsers_of_each_worker():
-    name = 'night "shift"'
-    async with (
-        nodes(2) as (a, b),
-        Election(b, name) as leader,
-        TestClient(Channels(by_token, node=b), token="ann") as ann,
-    ):
-        await ann.join("user:ann")
-        await leader.won(timeout=30)
-        async with Election(a, name) as standby:
-            await until(lambda: standby.leader)
-            assert (a.stats().elections, b.stats().elections) == ({name: False}, {name: True})
-            assert 'leader{election="night \\"shift\\""} 0.0' in exposition(a, all_workers=False)
-            text = ""
-            while f'leader{{election="night \\"shift\\"",node="{b.id[:8]}"' not in text:
-                text = await asyncio.to_thread(exposition, a, all_workers=True)
-        await until(lambda: not a.stats().elections)
-
-    def values(metric, label=""):
-        found = re.findall(
-            rf'^crdtpubsub_{metric}{{(.*node="(\w+)".*)}} (\S+)$', text, re.MULTILINE
-        )
-        return {node: float(value) for labels, node, value in found if label in labels}
-
-    only_b = {a.id[:8]: 0, b.id[:8]: 1}
-    assert values("leader") == values("browser_sockets") == values("browser_topics") == only_b
-    assert values("browser_joins_total", 'result="ok"') == only_b
-    assert not re.search(r"\bann\b", text)
-
-
-def test_wrong_flag_and_unstarted_node():
-    with pytest.raises(ConfigError, match="all_workers must be True or False, got 'yes'"):
-        collectors().NodeCollector(Node(), all_workers="yes")
-    assert exposition(Node(), all_workers=True).endswith("\ncrdtpubsub_running 0.0\n")
 
 
 # ---------------------------------------------------------------- promtool

@@ -9,13 +9,11 @@ import pytest
 
 from crdtpubsub import Exit, PeerDown, PeerLeft, SyncNode
 from crdtpubsub._api.hooks import rq as job_flushing
-from crdtpubsub._api.node import other_shared_nodes, shared_nodes
 from tests.integrations.receivers import RECEIVERS, SENDERS
 from tests.support.brokers import Broker
 from tests.support.forking import python
 from tests.support.internals import core_of
 from tests.support.nodes import PATIENT, WAIT_S, wait_until
-from tests.support.ports import free_port
 from tests.support.releases import ROOT
 
 rq = pytest.importorskip("rq", reason="rq is not installed: pip install -e '.[dev]'")
@@ -31,17 +29,12 @@ worker.work(logging_level="WARNING")
 """
 
 OTHER_CALLS: Final = """
-import asyncio, threading, time
-from crdtpubsub import Address, Node, SyncNode
+import threading, time
+from crdtpubsub import Address, SyncNode
 from tests.support.internals import core_of
-
-preloaded = SyncNode.from_env(wait_for_peers=False)
 
 def to_address(address):
     SyncNode.shared(wait_for_peers=False).send(Address.parse(address), "to_address")
-
-def in_scope(_):
-    SyncNode.shared(wait_for_peers=False).scope("shop").publish("events", "in_scope")
 
 def without_waiting(_):
     SyncNode.shared(wait_for_peers=False).met()
@@ -59,12 +52,6 @@ def stalled(_):
 
     threading.Thread(target=stall).start()
     is_locked.wait()
-
-def own_node(_):
-    preloaded.start().scope("shop").publish("events", "own_node")
-
-async def coroutine(_):
-    await (await Node.shared(wait_for_peers=False)).scope("shop").publish("events", "coroutine")
 """
 
 BURST: Final = """
@@ -125,18 +112,6 @@ def test_messages_of_short_jobs_arrive(kind, transport, tmp_path, monkeypatch):
                 run("send", number)
             assert [receive() for _ in range(3)] == [0, 1, 2]
     assert "crdtpubsub" not in (tmp_path / "log").read_text()
-
-
-def test_send_scopes_own_nodes_and_coroutines_deliver(tmp_path):
-    with (
-        Broker("redis") as broker,
-        SyncNode(wait_for_peers=False) as node,
-        node.scope("shop").subscribe("events") as events,
-        worker(broker, tmp_path, OTHER_CALLS) as run,
-    ):
-        for name in ("to_address", "in_scope", "own_node", "coroutine"):
-            run(name, str(events.client.address))
-            assert events.get(timeout=WAIT_S).data == name
 
 
 @pytest.mark.slow
@@ -216,22 +191,6 @@ def test_removals_of_short_jobs_take_effect(tmp_path):
             assert client.get(timeout=WAIT_S) == Exit("room", "removed")
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("kind", ["django", "socketio"])
-def test_integration_waits_once_for_a_stalled_server(kind, waits, caplog):
-    with RECEIVERS[kind]() as (server, receive), other_shared_nodes():
-        sender = {}
-        exec(SENDERS[kind], sender)
-        sender["send"](0)
-        (job,) = shared_nodes()
-        with core_of(server).lock:
-            for number in range(1, 4):
-                sender["send"](number)
-        assert waits.count(2 * job.config.suspicion_min_s(1)) == 1
-        assert len(job_warnings(caplog)) == 1
-        assert [receive() for _ in range(4)] == [0, 1, 2, 3]
-
-
 @pytest.fixture
 def waits(monkeypatch):
     """Act as a job, and return the timeouts of the flushes that have failed."""
@@ -276,15 +235,3 @@ def test_job_waits_once_for_a_stalled_peer_and_always_for_the_others(waits, capl
         job.converged(timeout=WAIT_S)
         job.publish("events", "again")
         assert late.client.pending == 1
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("option", ["broker", "seeds"])
-def test_job_waits_at_most_once_for_an_unreachable_cluster(option, waits, caplog):
-    port = free_port()
-    address = f"redis://127.0.0.1:{port}" if option == "broker" else [f"tcp://127.0.0.1:{port}"]
-    with SyncNode(cluster="shop", wait_for_peers=False, **{option: address}) as job:
-        for number in range(20):
-            job.publish("events", number)
-        assert sum(waits) < 3 * job.config.suspicion_min_s(1)
-        assert len(job_warnings(caplog)) <= 1

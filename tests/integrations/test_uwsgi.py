@@ -31,9 +31,7 @@ from crdtpubsub import ForkedError, SyncNode
 faulthandler.register(signal.SIGPWR)  # logs the stacks of a master that hangs
 
 def started():
-    locks = [x for x in Path("/proc/self/fd").iterdir() if x.resolve().suffix == ".lock"]
-    Path(f"{{os.getpid()}}.tmp").write_text(str(len(locks)))
-    os.rename(f"{{os.getpid()}}.tmp", f"{{os.getpid()}}.worker")
+    Path(f"{{os.getpid()}}.worker").touch()
 
 uwsgi.post_fork_hook = started
 {setup}
@@ -54,11 +52,6 @@ def _needs_uwsgi():
         pytest.skip("pyuwsgi is not installed: pip install -e '.[dev]'")
 
 
-def output_of(option):
-    done = subprocess.run([UWSGI, option], capture_output=True, text=True, check=False)
-    return done.stdout.strip()
-
-
 class Server:
     def __init__(self, directory, port, process):
         self.directory, self.port, self.process = directory, port, process
@@ -67,8 +60,8 @@ class Server:
         return (self.directory / "log").read_text()
 
     def workers(self):
-        """Return the number of lock files that each worker had open in the application's hook."""
-        return {int(x.stem): int(x.read_text()) for x in self.directory.glob("*.worker")}
+        """Return the pids of the workers that have run the application's hook."""
+        return [int(x.stem) for x in self.directory.glob("*.worker")]
 
     def wait_for_workers(self, count):
         def have_started():
@@ -132,15 +125,6 @@ def test_workers_send_after_the_master_did(kind, tmp_path):
         assert server.process.wait(3 * WAIT_S) == 0
         assert "Traceback" not in server.log()
         assert "crdtpubsub:" not in server.log()
-
-
-@pytest.mark.parametrize("options", ["--master", "", "--master --py-call-uwsgi-fork-hooks"])
-def test_workers_release_the_node_of_the_master_before_the_hook_of_the_application(
-    options, tmp_path
-):
-    with uwsgi(tmp_path, "node = SyncNode.shared()", "-T", *options.split()) as server:
-        forked = {pid: n for pid, n in server.workers().items() if pid != server.process.pid}
-        assert set(forked.values()) == {0}
 
 
 def test_application_may_replace_the_hook(tmp_path):

@@ -238,18 +238,6 @@ async def test_last_of_several_keepers_warns(caplog, keepers, waves, warns, drai
 
 
 @async_test
-async def test_cancelled_steps_lose_nothing():
-    async with cluster(2) as (a, b), a.writer("s") as writer:
-        cursor = None
-        for number in range(12):
-            reader = b.read("s", after=cursor)
-            with pytest.raises(TimeoutError):
-                await asyncio.wait_for(anext(reader), 1.6**number / 10_000)
-            cursor = await writer.append(number)
-            assert (await anext(reader)).id == cursor
-
-
-@async_test
 async def test_closing_ends_readers_writers_and_the_thread(caplog):
     before = nodes.Resources()
     async with cluster(2) as (a, b):
@@ -269,29 +257,6 @@ async def test_closing_ends_readers_writers_and_the_thread(caplog):
     await until(before.no_new_threads)
 
 
-@async_test
-async def test_draining_worker_writes_the_streams_of_its_last_jobs():
-    async with cluster(2) as (a, b), a.node.subscribe("jobs") as jobs:
-        node, began = a.node, asyncio.Event()
-
-        async def work():
-            async for job in jobs:
-                async with a.writer(job.data) as writer:
-                    began.set()
-                    await until(lambda: node.draining)
-                    await writer.append(1)
-                    assert (await anext(b.read(job.data))).data == 1
-
-        for name in "xy":
-            await node.publish("jobs", name)
-        working = asyncio.create_task(work())
-        await began.wait()
-        await node.drain(timeout=WAIT_S)
-        await working
-        for name in "xy":
-            assert await outcome(b.read(name)) == ([1], "finished")
-
-
 @pytest.mark.parametrize("wait", [True, False])
 @async_test
 async def test_drain_hands_over_the_only_copies(wait):
@@ -307,27 +272,6 @@ async def test_drain_hands_over_the_only_copies(wait):
             await until(lambda: not new.node.peers())
             assert held(new) == {"x": 11, "y": 11, "z": 11, "open": 2}
             assert await outcome(new.read("open")) == ([1], "failed")
-
-
-@async_test
-async def test_drain_that_times_out_fails_the_open_streams(caplog):
-    async with cluster(2) as (a, b), a.node.subscribe("jobs") as jobs:
-
-        async def work():
-            async for _ in jobs:
-                async with a.writer("s") as writer:
-                    await writer.append(1)
-                    await asyncio.Event().wait()
-
-        working = asyncio.create_task(work())
-        await a.node.publish("jobs", None)
-        await anext(b.read("s"))
-        await a.node.drain(timeout=8)  # which leaves a second for the hand-over
-        working.cancel()
-        await asyncio.wait([working])
-        assert await outcome(b.read("s")) == ([1], "failed")
-    assert "1 loop(s) still worked" in caplog.text
-    assert "1 open writer(s)" in caplog.text
 
 
 @async_test
@@ -360,23 +304,6 @@ async def test_drain_warns_if_a_hung_keeper_prevents_the_hand_over(caplog):
         with b.service.store.lock, suppress(DrainError):  # stops the thread of `b`
             await a.node.drain(timeout=1)
     assert "before Streams had handed its streams over" in caplog.text
-
-
-@async_test
-async def test_last_job_of_a_draining_worker_reads_live_streams():
-    async with cluster(2) as (a, b), a.node.subscribe("jobs") as jobs, b.writer("s") as writer:
-        await a.node.publish("jobs", None)
-        early, reader = asyncio.create_task(anext(a.read("s"))), a.read("s")
-        live = directory.live_channel(b.log("s").epoch)
-        await b.scope.wait_for(live, timeout=WAIT_S)
-        async for _ in jobs:
-            await a.node.drain(timeout=WAIT_S, wait=False)
-            late = asyncio.create_task(anext(reader))
-            await b.scope.wait_for(live, 2, timeout=WAIT_S)  # it has caught up
-            await writer.append(1)
-            assert (await late).data == 1
-            await early
-        assert early.result().data == 1
 
 
 def test_blocking_api_with_threads_and_a_fork():

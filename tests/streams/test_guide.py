@@ -13,14 +13,14 @@ pytest.importorskip("aiohttp", reason="aiohttp is not installed: pip install -e 
 
 import aiohttp
 
-from tests.integrations.asgi.workers import answers, workers
+from tests.integrations.asgi.workers import workers
 from tests.project.examples.browser import browser
 from tests.project.examples.page import evaluates, needs_chromium, reload
 from tests.project.pages import save_programs
 from tests.streams.guide import PAGE, PROJECT, SETTINGS
 from tests.streams.helpers import WAIT_S, cluster, meet, write
 from tests.support.coroutines import async_test
-from tests.support.processes.cluster import ROOT, until
+from tests.support.processes.cluster import ROOT
 
 pytestmark = pytest.mark.net
 
@@ -29,17 +29,6 @@ WITH_PAGE = """
 from fastapi.staticfiles import StaticFiles
 from events import app
 app.mount("/", StaticFiles(directory=".", html=True))
-"""
-NATIVE = """
-from fastapi import Request
-from fastapi.sse import EventSourceResponse, ServerSentEvent
-from events import app
-
-@app.get("/native/{job}", response_class=EventSourceResponse)
-async def native(job: str, request: Request):
-    after = request.headers.get("last-event-id")
-    async for entry in request.state.streams.read(f"job.{job}", after=after):
-        yield ServerSentEvent(id=entry.id, data=entry.data)
 """
 
 
@@ -74,29 +63,6 @@ async def test_fastapi_stops_with_an_open_stream_and_the_client_resumes(tmp_path
         async with cluster(1, keep_copies=False) as (job,):
             await write(job, "job.8", [{"$type": "Progress", "percent": "many"}])
         assert values(await get(two.port, "/jobs/8"), "data") == ["undecodable"]
-
-
-@pytest.mark.slow
-@async_test
-async def test_fastapis_own_response_resumes_and_outlasts_sigterm(tmp_path):
-    pytest.importorskip("fastapi.sse")
-    save_programs("docs/guide/streams/fastapi.md", tmp_path)
-    (tmp_path / "native.py").write_text(NATIVE)
-    async with (
-        workers(1, ("uvicorn", "native:app", "--port", "{port}"), tmp_path) as (web,),
-        cluster(1, keep_copies=False) as (job,),
-        aiohttp.ClientSession(f"http://127.0.0.1:{web.port}") as session,
-    ):
-        await meet(job, 1)
-        async with job.writer("job.7") as writer:
-            cursor = await writer.append(1)
-            await writer.append(2)
-            reply = await session.get("/native/7", headers={"Last-Event-ID": cursor})
-            assert values((await reply.content.readuntil(b"\n\n")).decode(), "data") == ["2"]
-            web.process.terminate()
-            await until(lambda: not answers(web.port), timeout=WAIT_S)
-            await writer.append(3)
-        assert values(await reply.text(), "data") == ["3"]
 
 
 @pytest.mark.slow

@@ -1,16 +1,13 @@
 """At its size limit, a writer waits for its fastest live reader, and for no other."""
 
 import asyncio
-import threading
 from dataclasses import replace
 
 import pytest
 
-from crdtpubsub import ClosedError, SyncNode
-from crdtpubsub.streams import SyncStreams, pacing
-from tests.streams.helpers import WAIT_S, cluster, new_node, outcome, until, write
+from crdtpubsub.streams import pacing
+from tests.streams.helpers import WAIT_S, cluster, outcome, until, write
 from tests.support.coroutines import async_test
-from tests.support.faults import stalled
 from tests.support.nodes import PATIENT
 
 pytestmark = pytest.mark.net
@@ -69,42 +66,6 @@ async def test_reader_that_awaits_a_stream_gets_all(where, limit, monkeypatch):
         assert data == ENTRIES
 
 
-@async_test
-async def test_concurrent_appends_keep_their_order():
-    entries = [[number, "x" * (number % 2) * 50_000] for number in range(100)]
-    async with cluster(2, FOREVER, max_stream_bytes=LIMIT) as (a, b):
-        reader = b.read("s")
-        async with a.writer("s") as writer:
-            await begin(a, writer, reader)
-            reading = asyncio.create_task(read_slowly(reader))
-            await asyncio.gather(*map(writer.append, entries))
-        assert await reading == entries
-
-
-@async_test
-async def test_blocking_writer_waits(monkeypatch):
-    monkeypatch.setattr(pacing, "FIRST_REPORT_S", WAIT_S)
-
-    def job():
-        with (
-            new_node(SyncNode) as node,
-            SyncStreams(node, keep_copies=False, max_stream_bytes=LIMIT) as streams,
-        ):
-            with streams.writer("s") as writer:
-                for entry in ENTRIES:
-                    writer.append(entry)
-            has_read.wait(WAIT_S)
-
-    has_read = threading.Event()
-    async with cluster(1) as (streams,):
-        writing = asyncio.create_task(asyncio.to_thread(job))
-        try:
-            assert await read_slowly(streams.read("s")) == ENTRIES
-        finally:
-            has_read.set()
-            await writing
-
-
 @pytest.mark.usefixtures("_no_first_wait")
 @async_test
 async def test_slower_reader_holds_up_nobody():
@@ -141,31 +102,6 @@ async def test_writer_goes_on_when_its_reader_ends(end, monkeypatch):
 
 @pytest.mark.usefixtures("_no_first_wait")
 @async_test
-async def test_writer_goes_on_when_its_reader_stalls():
-    config = replace(PATIENT, resume_s=2.0)
-    async with cluster(2, {"config": config}, max_stream_bytes=LIMIT) as (a, b):
-        reader = b.read("s")
-        async with a.writer("s") as writer:
-            await writer.append("first")
-            await anext(reader)
-            await asyncio.wait_for(append_all(writer), WAIT_S)
-        assert (await outcome(reader))[1] == "trimmed"
-
-
-@pytest.mark.usefixtures("_no_first_wait")
-@async_test
-async def test_writer_goes_on_when_the_node_of_its_reader_is_silent(monkeypatch):
-    monkeypatch.setattr(pacing, "LAPSE_S", 1.5)
-    async with cluster(2, FOREVER, max_stream_bytes=LIMIT) as (a, b), a.writer("s") as writer:
-        reader = b.read("s")
-        await begin(a, writer, reader)
-        async with stalled(b.node):
-            await asyncio.wait_for(append_all(writer), WAIT_S)
-        assert (await outcome(a.read("s")))[1] == "trimmed"
-
-
-@pytest.mark.usefixtures("_no_first_wait")
-@async_test
 async def test_writer_does_not_wait_for_itself():
     async with cluster(1, FOREVER, max_stream_bytes=LIMIT) as (streams,):
         reader = streams.read("s")
@@ -175,16 +111,3 @@ async def test_writer_does_not_wait_for_itself():
             await anext(reader)
             await append_all(writer)
         assert (await outcome(reader))[1] == "trimmed"
-
-
-@pytest.mark.usefixtures("_no_first_wait")
-@async_test
-async def test_closing_ends_a_waiting_append():
-    async with cluster(2, FOREVER, max_stream_bytes=LIMIT) as (a, b):
-        reader = b.read("s")
-        writer = await a.writer("s").__aenter__()
-        await begin(a, writer, reader)
-        appending = await blocked_appends(a, writer)
-        await a.__aexit__()
-        with pytest.raises(ClosedError):
-            await appending

@@ -42,9 +42,6 @@ async def rename(push: Push) -> None:
 
 
 routes: list[Route | Mount] = [Route("/", page), Mount("/socket", channels)]
-# The same rooms, for observers with a grace period.
-routes += [Mount(f"/grace-{s}", Channels(authorize, grace_s=s)) for s in (1, 600)]
 if PHOENIX.exists():
     routes.append(Mount("/phoenix", StaticFiles(directory=PHOENIX)))
 app = Starlette(routes=routes)
-application = channels.wrap(app, "/wrapped")

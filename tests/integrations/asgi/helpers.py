@@ -1,8 +1,6 @@
 """Real ASGI servers, and the programs of the guide."""
 
-import resource
 from contextlib import AsyncExitStack
-from pathlib import Path
 from typing import Any, Final
 from urllib.request import Request, urlopen
 
@@ -48,8 +46,3 @@ async def shared_by(port: int, cookie: str, key: str, name: str, message: object
         await ann.until(lambda: ann.people == {key: [{"name": name}] * 2})
         assert await ann.push("room:1", "message", {"text": "hi"}) == ("ok", {})
         assert await other.event("message") == (message or {"text": "hi", "from": key})
-
-
-def rss_bytes(pid: int) -> int:
-    """The memory of a process."""
-    return int(Path(f"/proc/{pid}/statm").read_text("utf-8").split()[1]) * resource.getpagesize()

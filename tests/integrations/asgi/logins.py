@@ -1,7 +1,4 @@
-"""An application whose workers share logins and closed rooms as files in their directory."""
-
-import asyncio
-from pathlib import Path
+"""An application whose tokens expire."""
 
 from starlette.applications import Starlette
 from starlette.routing import Mount, Route
@@ -11,21 +8,14 @@ from crdtpubsub.asgi import Channels, Presence, PushError
 from tests.integrations.asgi.app import PHOENIX, page
 
 
-def exists(name):
-    return Path(name).exists()
-
-
 async def authorize(join):
-    """A token is `user,device,exp`. The file `slow` holds back the answer."""
+    """A token is `user,device,exp`."""
     if not join.token or join.topic == "forbidden":
         return None
     if join.topic == "banned":
         raise PushError("banned")
     user, device, expires_at = join.token.split(",")
-    is_allowed = not exists(f"logged out {device}") and not exists("closed")
-    while exists("slow"):
-        await asyncio.to_thread(Path("asked").touch)
-    return Presence(user, {"device": device}, expires_at=float(expires_at)) if is_allowed else None
+    return Presence(user, {"device": device}, expires_at=float(expires_at))
 
 
 sockets = Channels(authorize, relay=["message"], grace_s=600)

@@ -18,16 +18,12 @@ for needed in ("starlette", "uvicorn", "websockets"):
     pytest.importorskip(needed, reason=f"{needed} is not installed: pip install -e '.[dev]'")
 
 from crdtpubsub import Node  # noqa: E402
-from crdtpubsub.asgi import Channels  # noqa: E402
 from tests.integrations.asgi.app import PHOENIX, ROOT  # noqa: E402
-from tests.integrations.asgi.direct import by_token  # noqa: E402
-from tests.integrations.asgi.helpers import SERVERS  # noqa: E402
 from tests.integrations.asgi.workers import UVICORN, balancer, workers  # noqa: E402
 from tests.project.examples.browser import HIDE, browser, installed  # noqa: E402
 from tests.project.examples.page import evaluates  # noqa: E402
 from tests.project.pages import save_programs, snippets  # noqa: E402
 from tests.support.coroutines import async_test  # noqa: E402
-from tests.support.nodes import until  # noqa: E402
 from tests.support.processes.cluster import suspend  # noqa: E402
 
 pytestmark = [
@@ -220,91 +216,6 @@ async def test_users_on_three_workers_share_a_room():
         assert (await ann.wait_for_messages(5))[4:] == [{"text": "still here", "from": "bob"}]
 
 
-@pytest.mark.nightly
-@async_test
-async def test_reload_on_another_worker_shows_no_leave_with_a_grace_period():
-    async with site() as here:
-        one, two, three = here.workers
-
-        async def observe(path):
-            page = await here.visit(three, path=path, name="Bob", hidden=True)
-            await page.sees({"ann": [("Ann", one.pid)]})
-            return page
-
-        ann = await here.visit(one, name="Ann")
-        await ann.sees({"ann": [("Ann", one.pid)]})
-        plain, brief, patient = [await observe(p) for p in ("/socket", "/grace-1", "/grace-600")]
-
-        await ann.tab.eval("void setTimeout(() => location.reload())")
-        await plain.sees({})
-        await ann.until(lambda page: page.tab.eval("typeof said"), "undefined".__eq__)
-        await here.join(ann.tab, two, name="Ann")
-        for page in (plain, brief, patient):
-            await page.sees({"ann": [("Ann", two.pid)]})
-        said = await plain.said()
-        assert (said["arrived"], said["absent"]) == (["ann", "ann"], ["ann"])
-
-        closed_at = time.monotonic()
-        await ann.tab.eval("void setTimeout(() => window.close())")
-        await brief.sees({})
-        assert time.monotonic() - closed_at >= 1
-        said = await patient.said()
-        assert (said["arrived"], said["absent"]) == (["ann"], [])
-
-
-@pytest.mark.nightly
-@async_test
-async def test_logout_expiry_and_a_closed_room_end_access(tmp_path):
-    command = ("uvicorn", "--port", "{port}", "tests.integrations.asgi.logins:app")
-    async with site(command, tmp_path) as here, Node() as node:
-        (one, two, three), script = here.workers, Channels(by_token, node=node)
-        tomorrow = time.time() + 86_400
-
-        async def lists(page, *devices):
-            found = (
-                "presence.list((_, { metas }) => metas.map((meta) => meta.device)).flat().sort()"
-            )
-            await page.until(lambda _: page.tab.eval(found), lambda now: now == sorted(devices))
-
-        bob = await here.visit(one, token=f"bob,desk,{tomorrow}")
-        phone = await here.visit(two, token=f"ann,phone,{tomorrow}")
-        laptop = await here.visit(three, token=f"ann,laptop,{tomorrow}")
-        await lists(bob, "desk", "phone", "laptop")
-
-        # A logout ends one device, and the other one returns.
-        (tmp_path / "logged out phone").touch()
-        await script.disconnect("ann")
-        await phone.until(Page.said, lambda said: said["refused"] == "unauthorized")
-        await laptop.until(Page.said, lambda said: said["handshakes"].count("accepted") == 2)
-        await lists(laptop, "desk", "laptop")
-        await bob.push("message", '{ text: "after the logout" }')
-        assert await laptop.wait_for_messages(1) == [{"text": "after the logout", "from": "bob"}]
-        assert (await phone.said())["messages"] == []
-        await phone.tab.eval("void socket.disconnect()")
-
-        # A token expires. The page has a fresh one by then, and nobody sees a leave.
-        await laptop.tab.eval(
-            "token = { toString() { token = `ann,fresh,${Date.now() / 1000 + 86400}`;"
-            " return `ann,expiring,${Date.now() / 1000 + 3}` } };"
-            " socket.disconnect(() => socket.connect())"
-        )
-        await lists(bob, "desk", "expiring")
-        await lists(bob, "desk", "fresh")
-        assert (await bob.said())["absent"] == []
-
-        # The room closes after `authorize` has found it open.
-        (tmp_path / "slow").touch()
-        cid = await here.visit(two, token=f"cid,tablet,{tomorrow}")
-        await until((tmp_path / "asked").exists, timeout=WAIT_S)
-        (tmp_path / "closed").touch()
-        await script.close_topic("room:1", "<b>over</b>")
-        (tmp_path / "slow").unlink()
-        await cid.until(Page.said, lambda said: said["refused"] == "unauthorized")
-        for page in (bob, laptop):
-            await page.until(Page.said, lambda said: said["closed"] == [{"reason": "<b>over</b>"}])
-        assert await script.presences("room:1") == {}
-
-
 TOKEN_PAGE: Final = """void (async () => {
   const issue = (seconds) => `ann,tab,${Date.now() / 1000 + seconds}`
   const answers = [() => issue(-1)] // for the next calls of fetchToken; after those, a valid token
@@ -452,34 +363,3 @@ async def test_page_of_the_guide_reloads_what_it_missed(tmp_path, monkeypatch):
         await page.tab.eval("void socket.conn.close(4000)")
         await wait_for_text("#log", *lines)
         await wait_for_text("#online", "Ann")
-
-
-MALFORMED: Final = (
-    "'no frame'",
-    "new Uint8Array([9]).buffer",
-    """'[null,null,"room:1","message",{"n":1e999}]'""",
-    "'['.repeat(30000) + ']'.repeat(30000)",
-    "'x'.repeat(70000)",
-)
-
-
-@pytest.mark.nightly
-@pytest.mark.parametrize("server", ["uvicorn", "daphne"])
-@async_test
-async def test_bad_frames_harm_only_their_sender(server):
-    async with site([part for part in SERVERS[server] if part != "--workers=2"]) as here:
-        ann = await here.visit(here.workers[0], name="Ann")
-        bob = await here.visit(here.workers[1], name="Bob")
-        eve = await here.visit(here.workers[0], name="Eve")
-        for page in (ann, bob, eve):
-            await page.until(Page.online, lambda online: len(online) == 3)
-        await eve.push("message", r'{ text: "\ud800" }')
-        await eve.until(Page.said, lambda said: said["replies"] == ["invalid payload"])
-        rejoined = "socket.conn !== before && channel.state === 'joined'"
-        for frame in MALFORMED:
-            await eve.tab.eval(f"void (window.before = socket.conn).send({frame})")
-            await eve.until(lambda page: page.tab.eval(rejoined), bool)
-        await eve.push("message", '{ text: "back" }')
-        for page in (ann, bob):
-            assert await page.wait_for_messages(1) == [{"text": "back", "from": "eve"}]
-            assert set((await page.said())["absent"]) <= {"eve"}

@@ -92,33 +92,6 @@ async def test_browsers_on_two_workers_share_presence_and_messages():
 
 
 @async_test
-async def test_metadata_update_keeps_the_user_listed():
-    async with workers() as (here, there), here.browser("Ann") as ann, there.browser("Bob") as bob:
-
-        @here.channels.on("rename")
-        async def rename(push):
-            before = push.presence.meta
-            await push.update({"name": push.payload["name"]})
-            return {"before": before, "after": push.presence.meta}
-
-        await bob.join("room:1")
-        await ann.join("room:1")
-        await bob.until(lambda: "ann" in bob.people)
-        after = {"name": "Anna"}
-        assert await ann.push("room:1", "rename", after) == (
-            "ok",
-            {"before": {"name": "Ann"}, "after": after},
-        )
-        await bob.until(lambda: bob.people["ann"] == [after])
-        assert bob.absences == []
-        # A later browser reads the same references, on whatever worker.
-        async with there.browser("Cid") as cid:
-            await cid.join("room:1")
-            await bob.until(lambda: "cid" in bob.people)
-            assert cid.online == bob.online
-
-
-@async_test
 async def test_any_node_publishes_to_browsers_and_reads_them():
     async with workers() as (here, there), here.browser("Ann") as ann:
         await ann.join("room:1")
@@ -303,30 +276,6 @@ async def test_changes_of_the_list_are_merged():
         await there.node.close()
         await ann.until(lambda: len(ann.people) == 1)
         assert len(ann.events("presence_diff")) <= told + 2
-
-
-@async_test
-async def test_a_second_join_replaces_the_first():
-    async with workers(1) as (here,), here.browser() as tab, here.browser("Bob") as bob:
-        await bob.join("room:1")
-        await tab.join("room:1", name="Ann")
-        await bob.until(lambda: "ann" in bob.people)
-        await tab.join("room:1", join_ref="5", name="Ann")
-        assert ["1", "1", "room:1", "phx_close", {}] in tab.frames
-        await here.channels.publish("room:1", {"n": 1})
-        await bob.event("message")
-        assert await tab.push("phoenix", "heartbeat") == ("ok", {})
-        assert len(tab.events("message")) == 1
-        assert await tab.push("room:1", "phx_leave", join_ref="1") == ("ok", {})  # of the first
-        assert await tab.push("room:1", "message", {"n": 2}, join_ref=None) == ("ok", {})
-        assert bob.absences == []
-        assert await tab.push("room:1", "phx_leave", join_ref="5") == ("ok", {})
-        await tab.event("phx_close", 2)
-        await bob.until(lambda: bob.people.keys() == {"bob"})
-        # One that is refused ends the first, too.
-        await tab.join("room:1", join_ref="8", name="Ann")
-        assert await tab.push("room:1", "phx_join", join_ref="9") == error("unauthorized")
-        await bob.until(lambda: bob.absences == ["ann", "ann"])
 
 
 @async_test

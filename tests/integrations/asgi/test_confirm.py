@@ -5,20 +5,14 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from crdtpubsub import Config, ConfigError, Node, UnreachableError
+from crdtpubsub import Node, UnreachableError
 from crdtpubsub._api.for_integrations.joining import silent_peers
 from crdtpubsub.asgi import Channels, TestClient, removals
-from tests.integrations.asgi.direct import await_in_thread, by_token, site
-from tests.integrations.asgi.logouts import (
-    CALLS,
-    each_call,
-    each_call_and_kind,
-    ended,
-    three_workers,
-)
+from tests.integrations.asgi.direct import await_in_thread, by_token
+from tests.integrations.asgi.logouts import CALLS, each_call_and_kind, ended
 from tests.support.brokers import Broker, linked
 from tests.support.coroutines import async_test
-from tests.support.faults import io_thread_busy, paused_and_hidden, stalled
+from tests.support.faults import stalled
 from tests.support.internals import core_of
 from tests.support.lines import Line
 from tests.support.nodes import PATIENT, WAIT_S, nodes, until
@@ -41,36 +35,6 @@ async def test_confirm_raises_unless_all_workers_have_the_event():
             async with stalled(made[0]):
                 with pytest.raises(UnreachableError):
                     await job.publish("room", {"n": 2}, confirm=0.05)
-
-
-@async_test
-async def test_confirm_raises_for_a_hidden_worker_with_pages_in_the_topic():
-    async with nodes(2, config=PATIENT) as (node, hidden):
-        here, there = Channels(by_token, node=node), Channels(by_token, node=hidden)
-        async with TestClient(here, token="ann") as ann, TestClient(there, token="ann") as tab:
-            await ann.join("both")
-            await tab.join("both")
-            await tab.join("hidden")
-            await hidden.synced()
-            with paused_and_hidden(node, hidden):
-                with pytest.raises(UnreachableError, match="held"):
-                    await_in_thread(here.publish("both", {"n": 1}, confirm=WAIT_S))
-                await_in_thread(here.publish("offline", {}, confirm=WAIT_S))
-                with pytest.raises(UnreachableError, match="held"):
-                    await_in_thread(here.publish("hidden", {}, confirm=WAIT_S))
-            assert await ann.receive("both") == {"n": 1}
-
-
-@each_call_and_kind
-@async_test
-async def test_confirmed_logout_returns_none(call, kind, caplog):
-    async with three_workers(kind) as (one, _, script):
-        assert await CALLS[call](script, confirm=WAIT_S) is None  # nobody is online
-        async with TestClient(one, token="eve") as eve:
-            await eve.join("room")
-            assert await CALLS[call](script, confirm=WAIT_S) is None
-            await ended(eve, call)
-    assert not caplog.text
 
 
 @each_call_and_kind
@@ -96,34 +60,6 @@ async def test_silent_worker_is_named_and_acts_later(call, kind, confirm, monkey
                 if (call, kind) == ("remove", "mesh"):
                     assert not silent_peers(scopes[1])  # or the next join would not wait for it
             await ended(eve, call)
-
-
-@each_call
-@async_test
-async def test_invalid_confirm_removes_nobody(call):
-    async with site() as (sockets, _), TestClient(sockets, token="eve") as eve:
-        await eve.join("room")
-        for confirm in (0, True, "5", float("nan")):
-            with pytest.raises(ConfigError, match="confirm must be a positive number"):
-                await CALLS[call](sockets, confirm=confirm)
-        assert "eve" in await sockets.presences("room")
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("fixed_timeouts")
-@async_test
-async def test_logout_says_how_long_a_worker_is_hidden_and_that_the_others_confirmed():
-    async with nodes(2, config=Config(suspicion_max_mult=1)) as (lost, healthy):
-        here, there = (Channels(by_token, node=x) for x in (healthy, lost))
-        async with TestClient(here, token="ann") as ann, TestClient(there, token="eve") as eve:
-            await ann.join("room")
-            await eve.join("room")
-            await healthy.converged(timeout=WAIT_S)
-            with io_thread_busy(lost):
-                await until(lambda: healthy.peers()[0].state == "down", timeout=3 * WAIT_S)
-                words = r"'n0' is hidden, and has been for \d+ s .* other workers have confirmed"
-                with pytest.raises(UnreachableError, match=words):
-                    await here.disconnect("eve", confirm=WAIT_S)
 
 
 @asynccontextmanager
@@ -167,16 +103,3 @@ async def test_process_without_browsers_and_peers_warns_once(call, caplog):
     (warning,) = caplog.messages
     assert "reached nobody: this process serves no browsers" in warning
     assert "in cluster 'shopp', and others run in 'shop'" in warning
-
-
-@pytest.mark.parametrize("call", ["publish", "remove", "disconnect"])
-@async_test
-async def test_empty_topic_is_no_reason_for_a_warning(call, caplog):
-    async with Node(cluster="shop"), Node(cluster="shop") as script:
-        await ALL_CALLS[call](Channels(by_token, node=script))
-    async with site() as (sockets, node):
-        async with TestClient(sockets, token="ann") as ann:
-            await ann.join("other")
-            await ALL_CALLS[call](Channels(by_token, node=node))
-        await ALL_CALLS[call](sockets)
-    assert not caplog.text

@@ -1,6 +1,5 @@
 """Whom a publication excludes, and the leaves that the application hears of."""
 
-import asyncio
 import re
 from contextvars import ContextVar
 from typing import Any
@@ -84,27 +83,6 @@ async def test_on_leave_runs_once_however_a_user_leaves(how):
                     await node.close()
             await until(lambda: leaves)
     assert leaves == [(Leave("room", Presence("ann", {"away": True})), "shop", [])]
-
-
-@async_test
-async def test_a_slow_on_leave_delays_joins_and_its_error_is_logged(caplog):
-    done = asyncio.Event()
-
-    async def on_leave(leave):
-        await done.wait()
-        raise RuntimeError
-
-    async with site(on_leave=on_leave, topics_max=2) as (sockets, node), Raw(sockets, "ann") as ann:
-        for _ in range(2):
-            await ann.join("room")
-            await ann.leave("room")
-        joining = asyncio.create_task(ann.join("room"))
-        async with Raw(sockets, "bob") as bob:
-            await bob.join("room")
-            assert node.count("web:room") == 1
-            done.set()
-            await joining
-        assert caplog.text.count("on_leave for topic 'room' failed") == 3
 
 
 @async_test

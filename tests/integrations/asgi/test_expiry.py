@@ -10,9 +10,7 @@ import pytest
 from crdtpubsub import ConfigError
 from crdtpubsub.asgi import Presence, PushError, TestClient, expiry
 from tests.integrations.asgi.direct import Raw, site
-from tests.integrations.asgi.logouts import (
-    is_served,
-)
+from tests.integrations.asgi.logouts import is_served
 from tests.support.coroutines import async_test
 
 pytestmark = pytest.mark.net

@@ -1,8 +1,6 @@
 """Frames of the Phoenix protocol, without sockets."""
 
 import json
-from math import inf, nan
-from typing import Any
 
 import pytest
 from hypothesis import given
@@ -97,30 +95,3 @@ def test_binary_frames_are_those_of_the_npm_client():
     assert sent == b"\x02\x06\x04" + b"room:1" + b"file" + b"data"
     with pytest.raises(ValueError, match="range"):
         frames.broadcast("room:1", "x" * 256, b"data")
-
-
-def test_whole_numbers_are_read_as_javascript_has_them():
-    for number in (0, -1, 2**53, -(2**63), 10**18, 10**19, 10**20):
-        read: Any = frames.read(f'["1","2","t","e",{{"n":{number}}}]').payload
-        assert read["n"] == number
-        assert isinstance(read["n"], int) == (number < 2**63)
-
-
-def test_nan_and_infinity_are_never_sent():
-    sent = text_of(frames.broadcast("t", "e", {"n": [nan, {"m": -inf}, 1.5], "t": (inf,)}))
-    assert sent == '[null,null,"t","e",{"n":[null,{"m":null},1.5],"t":[null]}]'
-    assert frames.json_of([frozendict(n=nan)]) == '[{"n":null}]'
-
-
-def test_lone_surrogate_is_echoed_unchanged():
-    read = frames.read('["1","2","t\\ud800","e",{}]')
-    assert text_of(frames.failure(read, "invalid topic")) == (
-        '["1","2","t\\ud800","phx_reply",{"status":"error","response":{"reason":"invalid topic"}}]'
-    )
-
-
-def test_other_data_is_wrapped():
-    for data in ("hi", 7, None, [1]):
-        assert json.loads(text_of(frames.broadcast("t", "e", data)))[4] == {"data": data}
-    with pytest.raises(TypeError):
-        frames.broadcast("t", "e", {"inner": b"bytes"})

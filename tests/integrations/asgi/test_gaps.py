@@ -7,9 +7,7 @@ from crdtpubsub._protocol.engine.effects import GapCause
 from crdtpubsub.asgi import Channels, TestClient
 from crdtpubsub.asgi.removals import REMOVALS
 from tests.integrations.asgi.direct import Raw, by_token, site
-from tests.integrations.asgi.logouts import (
-    three_workers,
-)
+from tests.integrations.asgi.logouts import three_workers
 from tests.integrations.gaps import signal_gap
 from tests.support.coroutines import async_test
 from tests.support.faults import stalled

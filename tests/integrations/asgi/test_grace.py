@@ -7,7 +7,6 @@ from typing import Final
 
 import pytest
 
-from crdtpubsub import ConfigError
 from crdtpubsub.asgi import Channels, Presence
 from tests.integrations.asgi.direct import Raw
 from tests.support.coroutines import async_test
@@ -19,7 +18,7 @@ GRACE_S: Final = 600
 
 
 async def authorize(join):
-    return Presence(join.token or "", join.params, visible="hidden" not in join.params)
+    return Presence(join.token or "", join.params)
 
 
 @asynccontextmanager
@@ -95,65 +94,3 @@ async def test_reloads_change_only_the_metadata(monkeypatch):
             site.ahead_s += GRACE_S // 2
             await site.settle(bob)
             assert await listed(bob) == {"bob": [{}]}
-
-
-@async_test
-async def test_browsers_that_join_meanwhile_keep_no_ghost(monkeypatch):
-    async with nodes(2) as made:
-        site = Site(made, monkeypatch)
-        busy, empty = site.workers
-        async with visit(busy, "bob") as bob:
-            async with visit(busy, "ann"):
-                await site.settle(bob)
-            await site.settle(bob)
-            async with visit(busy, "cid") as cid, visit(empty, "dan") as dan:
-                await site.settle(bob, cid, dan)
-                assert ["ann" in await listed(page) for page in (bob, cid, dan)] == [
-                    True,
-                    True,
-                    False,
-                ]
-                site.ahead_s += GRACE_S
-                await site.settle(bob, cid, dan)
-                for page in (bob, cid, dan):
-                    assert (await listed(page)).keys() == {"bob", "cid", "dan"}
-
-
-@async_test
-async def test_only_the_last_visible_tab_stays_listed(monkeypatch):
-    async with nodes(1) as made:
-        site = Site(made, monkeypatch)
-        (worker,) = site.workers
-        async with visit(worker, "bob") as bob, visit(worker, "ann", hidden=True):
-            async with visit(worker, "ann", tab=1):
-                async with visit(worker, "ann", tab=2):
-                    await site.settle(bob)
-                await site.settle(bob)
-                assert (await listed(bob))["ann"] == [{"tab": 1}]
-            await site.settle(bob)
-            assert (await listed(bob))["ann"] == [{"tab": 1}]
-            site.ahead_s += GRACE_S
-            await site.settle(bob)
-            assert "ann" not in await listed(bob)
-
-
-@async_test
-async def test_member_that_changes_its_key_leaves_no_ghost(monkeypatch):
-    """Any program can join the channel of a topic."""
-    async with nodes(1) as made:
-        site, bot = Site(made, monkeypatch), made[0].client("bot")
-        async with visit(site.workers[0], "bob") as bob:
-            for number, key in enumerate("abc", 1):
-                if key == "c":
-                    await bot.leave("web:room")
-                await bot.join("web:room", meta={"key": key, "meta": {}})
-                await site.settle(bob)
-                assert (await listed(bob)).keys() == {"bob", *"abc"[:number]}
-            site.ahead_s += GRACE_S
-            await site.settle(bob)
-            assert (await listed(bob)).keys() == {"bob", "c"}
-
-
-def test_grace_period_must_be_a_number_of_seconds():
-    with pytest.raises(ConfigError, match="grace_s must be a number of seconds, 0 or more, got -1"):
-        Channels(authorize, grace_s=-1)

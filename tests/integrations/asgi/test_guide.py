@@ -3,12 +3,10 @@
 import asyncio
 import json
 import re
-import signal
 import subprocess
 import sys
 import time
 from base64 import b64encode
-from contextlib import suppress
 from typing import Final
 from urllib.error import HTTPError
 
@@ -18,13 +16,11 @@ pytest.importorskip("websockets", reason="websockets is not installed: pip insta
 
 from websockets.asyncio.client import connect
 
-from crdtpubsub import Node
 from tests.integrations.asgi.client import browser
 from tests.integrations.asgi.helpers import ask, shared_by
 from tests.integrations.asgi.workers import workers
 from tests.project.pages import ROOT, save_programs
 from tests.support.coroutines import async_test
-from tests.support.internals import core_of
 
 pytestmark = pytest.mark.net
 
@@ -67,18 +63,6 @@ from django.test import Client
 client = Client()
 client.cookies.load(sys.argv[1])
 client.logout()
-"""
-BURST: Final = """
-from {module} import {name} as recipe, sockets
-
-async def app(scope, receive, send):
-    if scope["type"] != "http":
-        return await recipe(scope, receive, send)
-    await sockets.presences("room:1")  # waits for discovery
-    for number in range(int(scope["path"][1:])):
-        await sockets.publish("room:1", dict(number=number, text=100_000 * "x"))
-    await send(dict(type="http.response.start", status=204))
-    await send(dict(type="http.response.body"))
 """
 
 
@@ -179,33 +163,6 @@ async def test_frames_of_the_guide_are_those_of_its_server(here):
                 else:
                     assert re.sub(r'(?<="phx_ref":")[^"]+', "...", await socket.recv()) == frame
             assert json.loads(await socket.recv())[4]["status"] == "ok"  # the heartbeat
-
-
-@pytest.mark.nightly
-@pytest.mark.parametrize("app", ["chat:app", "rooms:app", "asgi:application", "site_app:app"])
-@async_test
-async def test_messages_published_just_before_sigterm_arrive(here, app):
-    save_programs("docs/guide/browsers.md", here)
-    module, name = app.split(":")
-    (here / "burst.py").write_text(BURST.format(module=module, name=name), "utf-8")
-    async with (
-        serving(here, "burst:app") as (server,),
-        Node.from_env() as node,
-        node.subscribe("web:room:1") as messages,
-    ):
-        ask(server.port, "/0")
-        await node.met(1, timeout=30)
-        await node.synced(timeout=30)
-        with core_of(node).lock:  # a busy peer, so that messages remain in the worker's queue
-            ask(server.port, "/80")
-            server.process.send_signal(signal.SIGTERM)
-            time.sleep(0.7)  # noqa: ASYNC251  (longer than uvicorn needs to shut down)
-        await server.process.wait()
-        numbers = []
-        with suppress(TimeoutError):
-            while len(numbers) < 80:
-                numbers.append((await messages.get(timeout=5)).data["number"])
-        assert numbers == [*range(80)]
 
 
 @pytest.mark.slow

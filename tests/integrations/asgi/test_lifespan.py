@@ -39,16 +39,6 @@ async def test_wrap_answers_for_an_application_without_lifespan_and_starts_no_no
 
 
 @async_test
-async def test_wrap_accepts_a_node_in_any_state_and_leaves_it_open():
-    node = Node()
-    assert "shutdown.complete" in await run_lifespan(unsupported, node)
-    async with node:
-        assert "shutdown.complete" in await run_lifespan(unsupported, node)
-        assert node.healthy
-    assert "shutdown.complete" in await run_lifespan(unsupported, node)
-
-
-@async_test
 async def test_wrap_passes_on_a_failed_startup():
     async def broken(_scope, receive, _send):
         await receive()

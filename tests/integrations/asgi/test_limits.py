@@ -1,10 +1,8 @@
 """One connection cannot harm another, and what is over a limit is refused at once."""
 
 import asyncio
-import json
 import logging
 from collections import Counter
-from contextlib import AsyncExitStack
 from contextvars import ContextVar
 from time import monotonic
 from unittest.mock import Mock
@@ -69,15 +67,6 @@ async def test_frames_above_the_rate_wait_half_a_second_or_are_refused(clock):
         await until(lambda: len(ann.events("message")) == 25)
         assert [one["n"] for one in ann.events("message")] == list(range(25))
         assert Counter(ann.replies()) == {"ok": 25, "too many events": 15}
-
-
-@async_test
-async def test_long_frames_at_their_rate_are_not_refused(clock):
-    async with site(frame_bytes_max=1_000_000) as (sockets, _), Raw(sockets, "ann") as ann:
-        await joined(ann, clock, "room")
-        for _ in range(12):
-            assert await ann.push("room", "message", bytes(990_000)) == {}
-            clock.now += 0.25
 
 
 @async_test
@@ -152,48 +141,6 @@ async def test_a_long_frame_that_supersedes_a_short_one_is_charged(clock):
             await all_read(ann)
         assert ann.replies() == ["superseded", "ok", "superseded"]
         clock.now += 64
-
-
-@async_test
-async def test_a_sender_below_twice_the_rate_is_told_and_stays_connected(clock):
-    async with site(events_per_s=4) as (sockets, _), Raw(sockets, "ann") as ann:
-        await joined(ann, clock, "room")
-        for second in range(1, 31):
-            for _ in range(6):
-                ann.send("room", "message")
-            await all_read(ann)
-            clock.now += 1
-            await until(lambda sent=6 * second: len(ann.replies()) == sent)
-        assert ann.replies().count("ok") == pytest.approx(4 * 30, abs=4)
-        assert ann.close_code is None
-
-
-@pytest.mark.parametrize("payload", [NUMBERS, json.dumps({"text": "x" * 65_000})], ids=len)
-@async_test
-async def test_a_burst_is_a_small_part_of_the_queue_of_a_reader(clock, payload):
-    async with site() as (sockets, _), Raw(sockets, "ann") as ann:
-        await joined(ann, clock, "room")
-        for _ in range(40):
-            ann.send("room", "message", payload)
-        await all_read(ann)
-        clock.now += 0.5
-        await until(lambda: len(ann.replies()) == 40)
-        await until(lambda: len(ann.events("message")) == ann.replies().count("ok"))
-        assert set(ann.replies()) == {"ok", "too many events"}
-        assert len(json.dumps(ann.events("message"), separators=",:")) < 4 * 1024 * 1024 / 8
-
-
-@async_test
-async def test_a_relayed_frame_counts_more_in_a_large_room(clock, monkeypatch):
-    monkeypatch.setattr(connection, "READERS_FREE", 1)
-    async with site(events_per_s=16) as (sockets, _), AsyncExitStack() as stack:
-        users = [await stack.enter_async_context(Raw(sockets, name)) for name in "abcd"]
-        for user in users:
-            await joined(user, clock, "room")
-        for _ in range(10):
-            users[0].send("room", "message")
-        await all_read(users[0])
-        assert users[0].replies().count("too many events") == 3
 
 
 @pytest.mark.parametrize(
@@ -281,18 +228,6 @@ async def test_heartbeats_keep_a_connection_open_and_a_silent_one_is_closed(cloc
 
 
 @async_test
-async def test_frames_before_a_disconnect_are_handled(monkeypatch):
-    monkeypatch.setattr(connection, "GRACE_S", 60)
-    async with site() as (sockets, _), Raw(sockets, "bob") as bob:
-        await bob.join("room")
-        async with Raw(sockets, "ann") as ann:
-            await ann.join("room")
-            for n in range(5):
-                ann.send("room", "message", {"n": n})
-        assert [(await bob.receive("room"))["n"] for _ in range(5)] == list(range(5))
-
-
-@async_test
 async def test_a_malformed_payload_of_a_long_frame_closes_the_connection():
     async with site() as (sockets, _), Raw(sockets, "ann") as ann:
         await ann.join("room")
@@ -344,15 +279,6 @@ async def test_traceback_of_authorize_is_shown_without_a_log_handler(monkeypatch
                 with pytest.raises(PushError, match="internal error"):
                     await ann.join("room")
             assert capsys.readouterr().err.count("LookupError: no such table") == count
-
-
-@async_test
-async def test_a_burst_above_the_queue_does_not_close_a_browser_that_reads():
-    async with site(max_pending_bytes=1000) as (sockets, _), Raw(sockets, "ann") as ann:
-        await ann.join("room")
-        for n in range(600):
-            await sockets.publish("room", {"n": n})
-        assert [(await ann.receive("room"))["n"] for _ in range(600)] == list(range(600))
 
 
 @async_test

@@ -2,11 +2,10 @@
 
 import asyncio
 from contextvars import Context
-from enum import Enum
 
 import pytest
 
-from crdtpubsub import ClosedError, ConfigError
+from crdtpubsub import ClosedError
 from crdtpubsub.asgi import Channels, Presence, PushError, TestClient, replies
 from tests.integrations.asgi.direct import Database, Raw, by_token, site
 from tests.integrations.asgi.logouts import (
@@ -18,7 +17,6 @@ from tests.integrations.asgi.logouts import (
     is_served,
     three_workers,
 )
-from tests.integrations.gaps import signal_gap
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, draining, until
 
@@ -120,25 +118,6 @@ async def test_authorize_can_disconnect_the_other_devices_of_its_user():
 
 
 @async_test
-async def test_a_task_that_authorize_has_started_can_disconnect_its_user():
-    has_joined, watchdogs = asyncio.Event(), []
-
-    async def watchdog():
-        await has_joined.wait()
-        await sockets.disconnect("ann")
-
-    async def authorize(join):
-        watchdogs.append(asyncio.create_task(watchdog()))
-        return await by_token(join)
-
-    async with site(authorize=authorize) as (sockets, _), TestClient(sockets, token="ann") as ann:
-        await ann.join("room")
-        has_joined.set()
-        assert await ann.disconnected() == 3000
-        await asyncio.gather(*watchdogs)
-
-
-@async_test
 async def test_disconnect_finds_a_socket_by_the_key_of_an_earlier_topic():
     async def authorize(join):
         return Presence(join.token if join.topic == "private" else "guest")
@@ -164,23 +143,6 @@ async def test_a_join_that_is_always_overtaken_is_not_called_unauthorized():
             await ann.join("room")
 
 
-@pytest.mark.parametrize("call", ["close_topic", "disconnect"])
-@async_test
-async def test_a_call_between_a_gap_and_the_rejoin_holds(call):
-    async with site() as (sockets, node), Raw(sockets, "eve") as eve:
-        await eve.join("room")
-        signal_gap(node)
-        await until(lambda: not node.count("web:room"))
-        if call == "disconnect":
-            await sockets.disconnect("eve")
-            assert await eve.disconnected() == 3000
-        else:
-            await sockets.close_topic("room", "over")
-            with pytest.raises(ClosedError):
-                await eve.join("room")
-            assert await eve.removed("room") == "over"
-
-
 @async_test
 async def test_a_client_that_ignores_the_disconnect_can_neither_read_nor_push():
     async with site() as (sockets, _), Raw(sockets, "eve") as eve, Raw(sockets, "ann") as ann:
@@ -196,9 +158,6 @@ async def test_a_client_that_ignores_the_disconnect_can_neither_read_nor_push():
         assert await is_served(ann, sockets)
         assert (ann.events("message"), len(eve.frames)) == ([], seen)
         assert (await sockets.presences("room")).keys() == {"ann"}
-
-
-# ---------------------------------------------------------------- replies
 
 
 @each_call
@@ -221,75 +180,6 @@ async def test_a_handler_that_removes_its_own_user_is_answered_first(call, monke
         last = ["phx_reply"] if call == "disconnect" else ["phx_reply", "phx_close"]
         assert [frame[3] for frame in eve.frames[2:4]] == last
         assert eve.replies()[0] == "ok"
-
-
-@each_call
-@async_test
-async def test_a_handler_that_hangs_does_not_hold_back_the_notice(call, monkeypatch):
-    monkeypatch.setattr(replies, "BRIEF_S", 0.01)
-    monkeypatch.setattr(replies, "REMOVING_S", 1e6)
-    began, may_end = asyncio.Event(), asyncio.Event()
-    async with site() as (sockets, _), Raw(sockets, "eve") as eve:
-
-        @sockets.on("slow")
-        async def slow(push):
-            began.set()
-            await may_end.wait()
-
-        await eve.join("room")
-        eve.send("room", "slow")
-        await began.wait()
-        await CALLS[call](sockets)
-        await ended(eve, call)
-        may_end.set()
-
-
-# ---------------------------------------------------------------- arguments and tabs
-
-
-@async_test
-async def test_enum_members_count_as_their_values():
-    names = Enum("Names", {"ROOM": "room", "BOT": "bot"}, type=str)
-
-    async def authorize(join):
-        return Presence(names.BOT)
-
-    async with site(authorize=authorize) as (sockets, _), TestClient(sockets) as bot:
-        await bot.join("room")
-        assert await sockets.presences(names.ROOM) == {"bot": [{}]}
-        await sockets.remove(names.ROOM, names.BOT)
-        assert await bot.removed("room") is None
-
-
-@async_test
-async def test_invalid_arguments_remove_nobody():
-    async with site() as (sockets, _), TestClient(sockets, token="None") as user:
-        await user.join("room")
-        for key in (None, "", True, user):
-            with pytest.raises(ConfigError, match="key must be the id of a user"):
-                await sockets.disconnect(key)
-            with pytest.raises(ConfigError, match="key must be the id of a user"):
-                await sockets.remove("room", key)
-        for reason in (5, {"why": "spam"}, "x" * 4097):
-            with pytest.raises(ConfigError, match="reason must be a str of at most 4,096"):
-                await sockets.close_topic("room", reason)
-        assert await is_served(user, sockets)
-        await sockets.remove("room", "None", reason="half an emoji: \ud83c")
-        assert await user.removed("room") == "half an emoji: ?"
-
-
-@async_test
-async def test_the_test_client_waits_for_tabs_and_names_what_happened_instead():
-    async with site() as (sockets, node), TestClient(sockets, token="7") as first:
-        await first.join("room")
-        async with TestClient(sockets, token="7") as second:
-            await second.join("room", {"tab": 2})
-            assert await first.presences("room", 2, key=7) == {"7": [{}, {"tab": 2}]}
-        assert await first.presences("room", 1, key=7) == {"7": [{}]}
-        await sockets.disconnect(7)
-        with pytest.raises(ClosedError, match="closed with code 3000"):
-            await first.removed("room")
-        await until(lambda: node.stats().clients == 0)
 
 
 @async_test

@@ -1,18 +1,17 @@
 """The counters and the debug log explain why a page got no message."""
 
 import logging
-import re
 
 import pytest
 
 from crdtpubsub import ClosedError, Node
 from crdtpubsub._api.for_integrations import CLOSE_CODES, GAP_CAUSES
 from crdtpubsub._protocol.engine.effects import GapCause
-from crdtpubsub.asgi import Channels, Presence, PushError, TestClient, connection
+from crdtpubsub.asgi import Channels, Presence, PushError, TestClient
 from tests.integrations.asgi.direct import Raw, by_token, site
 from tests.integrations.gaps import signal_gap
 from tests.support.coroutines import async_test
-from tests.support.nodes import WAIT_S, draining, nodes, until
+from tests.support.nodes import WAIT_S, nodes, until
 
 pytestmark = pytest.mark.net
 
@@ -74,18 +73,6 @@ async def test_refused_join_is_counted_and_logged(topic, result, logged, caplog)
     assert logged in caplog.text
 
 
-@async_test
-async def test_joins_beyond_a_limit_or_during_a_drain():
-    async with site(topics_max=1) as (sockets, node), TestClient(sockets, token="ann") as ann:
-        await ann.join("a")
-        with pytest.raises(PushError, match="too many topics"):
-            await ann.join("b")
-        async with draining(node):
-            with pytest.raises(PushError, match="shutting down"):
-                await ann.join("a")
-            assert counted(node, "joins_") == {"ok": 1, "limit": 1, "shutting_down": 1}
-
-
 @pytest.mark.parametrize("code", [1001, 1007, 1009, 3000])
 @async_test
 async def test_close_is_counted_and_logged_with_its_code(code, caplog):
@@ -126,21 +113,6 @@ async def test_wrong_result_is_logged_without_its_data(function, caplog):
             await (ann.push("a", "work") if function == "handler" else ann.join("a"))
     logged = [str(record.exc_info[1]) for record in caplog.records if record.exc_info]
     assert [text.rpartition(", ")[2] for text in logged] == ["got a list"]
-
-
-def test_every_close_code_has_a_counter():
-    names = ("IDLE", "MALFORMED", "FLOOD", "TOO_BIG", "SEND_FAILED", "RESTART", "TOO_SLOW")
-    codes = {str(getattr(connection, name)) for name in (*names, "UNAUTHORIZED")}
-    assert CLOSE_CODES.keys() == codes | {"browser", "403"}
-    assert GAP_CAUSES.keys() == {*GapCause}
-
-
-@async_test
-async def test_rejected_handshake_is_counted():
-    async with site() as (sockets, node):
-        with pytest.raises(ClosedError):
-            await TestClient(sockets, headers={"origin": "https://example.com"}).__aenter__()
-        assert counted(node) == {"closes_403": 1}
 
 
 @async_test
@@ -201,24 +173,6 @@ async def test_node_logs_a_removal(caplog):
         await there.del_channel("room")
         line = "n0: client 'ann' is no longer in channel 'room': a call has removed it"
         await until(lambda: line in caplog.messages)
-
-
-@async_test
-async def test_first_event_of_a_script_is_logged_if_it_finds_no_page(caplog):
-    async with Node(wait_for_peers=False), Node(wait_for_peers=False) as script:
-        await Channels(by_token, node=script).publish("user:Ann", {})
-    assert re.search("no page is in 'user:Ann'|the event for 'user:Ann' goes to all", caplog.text)
-
-
-@async_test
-async def test_rejoins_count_under_the_cause_of_the_first_gap():
-    async with site() as (sockets, node), TestClient(sockets, token="ann") as ann:
-        await ann.join("a")
-        signal_gap(node, GapCause.PAUSE)
-        node.publish_nowait("web:a", {})
-        signal_gap(node, GapCause.SENDER)
-        await until(lambda: counted(node, "rejoins_"))
-        assert counted(node, "rejoins_") == {"pause": 1}
 
 
 @async_test

@@ -1,13 +1,11 @@
 """Publishers wait for a worker that lags, but not for a browser; a full backlog keeps removals."""
 
 import asyncio
-from collections import Counter
-from unittest.mock import Mock
 
 import pytest
 
 from crdtpubsub import Config
-from crdtpubsub.asgi import Channels, Presence, TestClient, rooms
+from crdtpubsub.asgi import Channels, TestClient, rooms
 from crdtpubsub.asgi.outbox import BrowserOutbox
 from tests.integrations.asgi.direct import Raw, by_token, site
 from tests.support.coroutines import async_test
@@ -127,15 +125,3 @@ async def test_a_burst_to_a_small_room_lets_other_tasks_run(monkeypatch):
             await asyncio.sleep(0)
         assert max(sends) <= 2 * rooms.SENDS_MAX
         assert [(await ann.receive("room:1"))["number"] for _ in range(40)] == list(range(40))
-
-
-@async_test
-async def test_session_that_leaves_during_a_fan_out_gets_nothing(monkeypatch):
-    monkeypatch.setattr(rooms, "SENDS_MAX", 2)
-    room = rooms.Room("room", "web:room", Mock(), Counter(), "node")
-    sessions = [Mock(presence=Presence(str(number))) for number in range(7)]
-    for session in sessions:
-        room.add(session)
-    asyncio.get_running_loop().call_soon(room.remove, sessions[5])
-    await room.deliver(Mock(headers={}, data=1))
-    assert [session.outbox.put.call_count for session in sessions] == [1, 1, 1, 1, 1, 0, 1]

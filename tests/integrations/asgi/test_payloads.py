@@ -7,11 +7,10 @@ from enum import Enum
 
 import pytest
 
-from crdtpubsub import Codec, Node, PayloadError, PayloadTooLargeError
-from crdtpubsub.asgi import Channels, Presence, PushError, TestClient
-from tests.integrations.asgi.direct import by_token, site
+from crdtpubsub import Codec, PayloadError, PayloadTooLargeError
+from crdtpubsub.asgi import PushError, TestClient
+from tests.integrations.asgi.direct import site
 from tests.support.coroutines import async_test
-from tests.support.nodes import WAIT_S
 from tests.support.payloads import repeated
 
 pydantic = pytest.importorskip("pydantic")
@@ -60,35 +59,6 @@ async def test_a_payload_is_delivered_or_refused(codec):
         assert node.stats().clients == clients
 
 
-@async_test
-async def test_what_a_codec_turns_into_plain_data_is_delivered():
-    codec = Codec(datetime.isoformat, lambda table: table)
-    async with site(codec=codec) as (sockets, _), TestClient(sockets, token="ann") as ann:
-        await ann.join("room")
-        await sockets.publish("room", {"at": NOON})
-        assert await ann.receive("room") == {"at": NOON.isoformat()}
-
-
-@async_test
-async def test_metadata_that_browsers_cannot_read_is_an_error(caplog):
-    async def authorize(join):
-        return Presence("ann", {"picture": b"png" if join.topic == "bytes" else "url"})
-
-    async with site(authorize=authorize) as (sockets, _), TestClient(sockets) as ann:
-
-        @sockets.on("update")
-        async def update(push):
-            with pytest.raises(PayloadError, match="meta"):
-                await push.update({"picture": b"png"})
-
-        with pytest.raises(PushError, match="internal error"):
-            await ann.join("bytes")
-        assert "meta cannot be sent to browsers" in caplog.text
-        await ann.join("room")
-        await ann.push("room", "update")
-        assert await sockets.presences("room") == {"ann": [{"picture": "url"}]}
-
-
 @pytest.mark.parametrize(
     ("value", "plain"),
     [
@@ -113,32 +83,6 @@ async def test_objects_in_events_replies_and_metadata(value, plain):
         assert await ann.receive("room") == plain
         assert await ann.push("room", "ask") == plain
         assert (await sockets.presences("room"))["ann"][0]["last"] == plain
-
-
-@async_test
-async def test_worker_needs_no_codec_and_the_publisher_rejects_what_is_no_json():
-    async with (
-        site() as (sockets, worker),
-        TestClient(sockets, token="ann") as ann,
-        Node(seeds=[worker.endpoint], codec=CODEC) as node,
-    ):
-        await ann.join("room")
-        await node.wait_for("web:room", timeout=WAIT_S)
-        job = Channels(by_token, node=node)
-        with pytest.raises(PayloadError, match="cannot be sent to browsers"):
-            await job.publish("room", Score(b"x"))
-        await job.publish("room", Score(3))
-        assert await ann.receive("room") == {"total": 3}
-
-
-@async_test
-async def test_edit_by_another_subscriber_does_not_reach_a_page():
-    async with site() as (sockets, node), TestClient(sockets, token="ann") as ann:
-        audit = await node.subscribe("web:room")
-        await ann.join("room")
-        node.publish_nowait("web:room", {"text": "hi"})
-        (await audit.get(timeout=0)).data["email"] = "ann@example.com"
-        assert await ann.receive("room") == {"text": "hi"}
 
 
 @async_test

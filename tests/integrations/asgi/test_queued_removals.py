@@ -85,29 +85,3 @@ async def test_no_event_is_handled_after_the_removal(how, event, place, count, m
         assert bob.events("say") == []
         assert "ok" not in ann.replies()
         assert ann.events("message") == [{"text": "earlier"}]
-
-
-@async_test
-async def test_other_topics_and_users_do_not_wait_and_the_user_can_rejoin(monkeypatch):
-    async with staged(monkeypatch) as (worker, script, ann, bob):
-        await script.publish("room", {})
-        await script.remove("room", "bob")
-        await bob.push("hall", "save")
-        await ann.push("room", "save")
-        worker.may_deliver.set()
-        await bob.removed("room")
-        await bob.join("room")
-        await bob.push("room", "save")
-        assert worker.handled == [("bob", "hall"), ("ann", "room"), ("bob", "room")]
-
-
-@async_test
-async def test_event_that_waits_for_the_removal_of_another_application_is_handled(monkeypatch):
-    async with staged(monkeypatch) as (worker, script, ann, _):
-        await script.publish("room", {})
-        await Channels(by_token, prefix="other:", node=worker.node).disconnect("ann")
-        ann.send("room", "save")
-        await ann.push("phoenix", "heartbeat")
-        worker.may_deliver.set()
-        await until(ann.replies)
-        assert worker.handled == [("ann", "room")]

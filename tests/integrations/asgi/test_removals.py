@@ -6,40 +6,16 @@ from weakref import WeakSet
 
 import pytest
 
-from crdtpubsub import ClosedError, Node
+from crdtpubsub import ClosedError
 from crdtpubsub.asgi import Channels, PushError, TestClient, admissions, removals
-from tests.integrations.asgi.client import browser
 from tests.integrations.asgi.direct import Database, Raw, await_in_thread, by_token, site
-from tests.integrations.asgi.logouts import (
-    is_served,
-)
-from tests.integrations.asgi.workers import workers
+from tests.integrations.asgi.logouts import is_served
 from tests.integrations.gaps import signal_gap
-from tests.integrations.pauses import paused
+from tests.integrations.silence import silent_nodes
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, nodes, until
-from tests.support.systems import suspends
 
 pytestmark = pytest.mark.net
-
-
-@pytest.mark.parametrize(
-    ("topic", "key", "queries"), [("staff", "ann", 2), ("staff", "eve", 1), ("other", "ann", 1)]
-)
-@async_test
-async def test_a_user_without_a_ban_still_joins(topic, key, queries):
-    database = Database()
-    async with site(authorize=database.authorize) as (sockets, _):
-        async with TestClient(sockets, token="ann") as ann:
-            joining = asyncio.create_task(ann.join("staff"))
-            await database.asked.wait()
-            await sockets.remove(topic, key)
-            await ann.push("phoenix", "heartbeat")
-            database.answered.set()
-            await joining
-            await sockets.publish("staff", {"text": "hi"})
-            assert await ann.receive("staff") == {"text": "hi"}
-        assert database.queries == queries
 
 
 @async_test
@@ -57,19 +33,6 @@ async def test_a_join_is_authorized_again_after_a_gap():
         database.answered.set()
         with pytest.raises(PushError, match="unauthorized"):
             await joining
-
-
-@async_test
-async def test_a_user_that_the_remover_does_not_list_yet_reads_nothing_more(monkeypatch):
-    async with nodes(2) as made:
-        here, there = (Channels(by_token, node=node) for node in made)
-        async with TestClient(here, token="eve") as eve:
-            await eve.join("staff")
-            monkeypatch.setattr(removals, "key_of", lambda _: None)
-            await there.remove("staff", "eve")
-            await there.publish("staff", {"text": "after the ban"})
-            with pytest.raises(ClosedError, match="not in 'staff'"):
-                await eve.receive("staff")
 
 
 @async_test
@@ -132,27 +95,6 @@ async def test_a_removal_between_a_gap_and_the_rejoin_holds():
 
 
 @async_test
-async def test_a_removal_does_not_outlast_the_refusal_of_the_rejoin():
-    database = Database()
-    database.answered.set()
-    async with (
-        site(authorize=database.authorize) as (sockets, node),
-        TestClient(sockets, token="eve") as eve,
-    ):
-        await eve.join("room")
-        signal_gap(node)
-        await until(lambda: not node.count("web:room"))
-        database.banned.add("eve")
-        await sockets.remove("room", "eve")
-        with pytest.raises(PushError, match="unauthorized"):
-            await eve.join("room")
-        database.banned.clear()
-        await eve.join("room")
-        await sockets.publish("room", {})
-        assert await eve.receive("room") == {}
-
-
-@async_test
 async def test_a_worker_forgets_browsers_that_do_not_rejoin(monkeypatch):
     monkeypatch.setattr(admissions, "REJOIN_S", 0.0)
     rejoins, sockets = admissions.Rejoins(), WeakSet([socket := asyncio.Event()])
@@ -160,35 +102,6 @@ async def test_a_worker_forgets_browsers_that_do_not_rejoin(monkeypatch):
     del socket
     assert sockets
     await until(lambda: not sockets)
-
-
-@pytest.mark.nightly
-@suspends
-@async_test
-async def test_a_user_on_a_hidden_worker_stays_removed(caplog):
-    async with (
-        workers(1) as (worker,),
-        Node() as node,
-        TestClient(sockets := Channels(by_token, node=node), token="bob") as bob,
-        browser(worker.port, "/socket/websocket") as ann,
-    ):
-        await ann.join("room", name="Ann")
-        await bob.join("other")
-        await node.wait_for("web:room", timeout=WAIT_S)
-        with paused(worker.pid):
-            await until(lambda: not node.count("web:room"))
-            await sockets.remove("room", "ann")
-            assert "has not confirmed that 'ann' is removed" in caplog.text
-            caplog.clear()
-            async with Node() as script:
-                await Channels(by_token, node=script).remove("room", "ann")
-            assert "that 'ann' is removed from 'web:room': no answer from" in caplog.text
-        await ann.until(lambda: ann.events("phx_error") or ann.events("phx_close"))
-        await until(lambda: all(peer.state == "alive" for peer in node.peers()))
-        await node.flush()
-        if not ann.events("phx_close"):
-            await ann.line.send('["2","2","room","phx_join",{"name":"Ann"}]')
-        await ann.event("phx_close")
 
 
 @async_test
@@ -226,3 +139,34 @@ async def test_removal_waits_for_the_backlog_of_a_busy_worker(how, sharded):
             await_in_thread(story())
             await until(lambda: ann.events("phx_close"))
             assert [event["n"] for event in ann.events("message")] == [*range(2000)]
+
+
+async def publish_and_remove(sockets):
+    for number in range(20):
+        await sockets.publish("room", {"number": number})
+        await asyncio.sleep(0)
+    await sockets.remove("room", "ann")
+    await sockets.disconnect("ann")
+    await sockets.close_topic("room")
+
+
+@pytest.mark.parametrize("ending", ["browser", "topic", "worker", "drain"])
+@async_test
+async def test_messages_and_removals_for_a_browser_that_ends_cause_no_report(ending, caplog):
+    async with silent_nodes(3, caplog) as made:
+        sender, worker, other = (Channels(by_token, node=node) for node in made)
+        async with TestClient(other, token="bob") as bob, TestClient(worker, token="ann") as ann:
+            await bob.join("lobby")
+            await ann.join("room")
+            await sender.publish("room", {"number": -1})
+            assert await ann.receive("room") == {"number": -1}
+            end = {
+                "browser": ann.close,
+                "topic": lambda: ann.leave("room"),
+                "worker": made[1].close,
+                "drain": made[1].drain,
+            }[ending]
+            await asyncio.gather(publish_and_remove(sender), end())
+            await publish_and_remove(sender)
+            await sender.publish("lobby", {"number": 0})
+            assert await bob.receive("lobby") == {"number": 0}

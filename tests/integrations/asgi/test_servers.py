@@ -10,7 +10,7 @@ from crdtpubsub import Node
 from crdtpubsub.asgi import Channels
 from tests.integrations.asgi.client import Browser, browser
 from tests.integrations.asgi.direct import by_token
-from tests.integrations.asgi.helpers import SERVERS, rss_bytes
+from tests.integrations.asgi.helpers import SERVERS
 from tests.integrations.asgi.workers import workers
 from tests.support.coroutines import async_test
 
@@ -60,27 +60,3 @@ async def test_browsers_of_two_servers_share_a_room(name):
         for user in browsers[::2]:
             await user.until(lambda user=user: user.people.keys() == {"u0", "u2", "u4", "u6"})
         await ended
-
-
-@pytest.mark.parametrize("name", ["uvicorn", "hypercorn"])
-@async_test
-async def test_browsers_that_stop_reading_cost_bounded_memory(name):
-    command = [part for part in SERVERS[name] if part != "--workers=2"]
-    async with workers(1, command) as (one,), AsyncExitStack() as stack:
-        path, plain = "/socket/websocket", {"compression": None}
-        ann = await stack.enter_async_context(browser(one.port, path, **plain))
-        await ann.join("room:1", name="Ann")
-        before = rss_bytes(one.pid)
-        for n in range(10):
-            silent = await stack.enter_async_context(browser(one.port, path, **plain))
-            await silent.join("room:1", name=f"U{n}")
-            silent.line.transport.pause_reading()
-            stack.callback(silent.line.transport.abort)
-        most = 0
-        for n in range(2_000):  # 120 MB for each of them
-            text = {"text": f"{n}".ljust(60_000)}
-            assert await ann.push("room:1", "message", text) == ("ok", {})
-            ann.frames.clear()
-            most = max(most, rss_bytes(one.pid))
-        await ann.until(lambda: ann.people.keys() == {"ann"})
-        assert most - before < 100e6

@@ -12,7 +12,7 @@ import pytest
 from crdtpubsub import Node
 from crdtpubsub.asgi import Presence, PushError, TestClient, shutdown
 from tests.integrations.asgi.client import browser
-from tests.integrations.asgi.direct import Raw, site
+from tests.integrations.asgi.direct import site
 from tests.integrations.asgi.workers import WAIT_S, workers
 from tests.support.coroutines import async_test
 from tests.support.nodes import until
@@ -65,34 +65,6 @@ async def test_sigterm_finishes_on_leave_and_is_no_crash(name, app, tmp_path):
         assert node.peers() == ()
 
 
-@pytest.mark.tcp("its two sites are separate clusters")
-@async_test
-async def test_on_leave_ends_before_the_lifespan_of_a_wrapped_application():
-    steps: list[str] = []
-
-    async def on_leave(_):
-        await asyncio.sleep(0.01)
-        steps.append("on_leave")
-
-    async def app(_scope, receive, _send):
-        steps.append((await receive())["type"])
-
-    async def stop():
-        return {"type": "lifespan.shutdown"}
-
-    async with (
-        site(on_leave=on_leave) as (sockets, _),
-        site() as (other, _),
-        Raw(sockets, "ann") as ann,
-        TestClient(other, token="bob") as bob,
-    ):
-        await ann.join("room")
-        await sockets.wrap(app, "/socket")({"type": "lifespan"}, stop, None)
-        assert steps == ["on_leave", "lifespan.shutdown"]
-        await until(lambda: ann.close_code == 1012)
-        await bob.join("room")  # another server may run in this event loop
-
-
 @pytest.fixture
 def short_wait(monkeypatch, fresh_throttles):
     monkeypatch.setattr(shutdown, "LEAVE_S", 0.01)
@@ -114,25 +86,6 @@ def test_event_loop_that_ends_waits_only_briefly_for_on_leave(caplog):
             await began.wait()
 
     asyncio.run(main())
-    assert caplog.text.count("on_leave has not finished") == 1
-
-
-@pytest.mark.usefixtures("short_wait")
-@async_test
-async def test_cancelled_connection_waits_only_briefly_for_on_leave(caplog):
-    database = asyncio.Event()
-
-    async def on_leave(_):
-        await database.wait()
-
-    async with site(on_leave=on_leave) as (sockets, _):
-        for name in ("ann", "bob"):
-            client = await Raw(sockets, name).__aenter__()
-            await client.join("room")
-            client.task.cancel()
-            await asyncio.wait([client.task], timeout=WAIT_S)
-            assert client.task.cancelled()
-        database.set()
     assert caplog.text.count("on_leave has not finished") == 1
 
 

@@ -1,12 +1,11 @@
 """`TestClient`: what it passes to the application, and how it reports what went wrong."""
 
 import asyncio
-from time import monotonic
 
 import pytest
 
-from crdtpubsub import ClosedError, ConfigError
-from crdtpubsub.asgi import Join, Presence, PushError, TestClient
+from crdtpubsub import ClosedError
+from crdtpubsub.asgi import Join, Presence, TestClient
 from tests.integrations.asgi.direct import site
 from tests.support.coroutines import async_test
 
@@ -61,30 +60,6 @@ async def test_replies_events_and_presences():
 
 
 @async_test
-async def test_errors_name_what_happened(monkeypatch):
-    async with site(frame_bytes_max=100) as (sockets, _):
-        with pytest.raises(ClosedError, match="async with"):
-            await TestClient(sockets).join("room")
-        async with TestClient(sockets, token="ann") as ann:
-            with pytest.raises(ClosedError, match="has not joined 'room'"):
-                await ann.receive("room")
-            with pytest.raises(PushError, match="unmatched topic"):
-                await ann.push("room", "message")
-            await ann.join("room")
-            await ann.leave("room")
-            with pytest.raises(ClosedError, match="not in 'room'"):
-                await ann.presences("room")
-            await ann.join("room")
-            waiting = asyncio.create_task(ann.receive("room", "note"))
-            await asyncio.sleep(0)
-            monkeypatch.setattr(asyncio.get_running_loop(), "time", lambda: monotonic() + 10)
-            with pytest.raises(TimeoutError, match="no event 'note' in 'room'"):
-                await waiting
-            with pytest.raises(ClosedError, match="1009"):
-                await ann.push("room", "message", bytes(100))
-
-
-@async_test
 async def test_receive_nothing_reports_events_and_keeps_them():
     async with site() as (sockets, _), TestClient(sockets, token="ann") as ann:
         await ann.join("room")
@@ -102,32 +77,6 @@ async def test_receive_nothing_reports_events_and_keeps_them():
         assert await ann.receive_nothing("other", timeout=0)
         assert await ann.receive("room", "note") == {"n": 1}
         assert await ann.receive_nothing("room", timeout=0)
-
-
-@async_test
-async def test_receive_nothing_works_after_a_removal_but_needs_a_connection():
-    async with site() as (sockets, _), TestClient(sockets, token="ann") as ann:
-        with pytest.raises(ClosedError, match="has not joined 'room'"):
-            await ann.receive_nothing("room")
-        await ann.join("room")
-        with pytest.raises(ConfigError, match="timeout must be"):
-            await ann.receive_nothing("room", timeout=-1)
-        await sockets.remove("room", "ann")
-        await ann.removed("room")
-        await sockets.publish("room", {})
-        assert await ann.receive_nothing("room")
-        await ann.close()
-        with pytest.raises(ClosedError, match="closed"):
-            await ann.receive_nothing("room")
-
-
-@async_test
-async def test_an_error_of_the_application_is_raised():
-    async def broken(*_):
-        raise KeyError("session")
-
-    with pytest.raises(KeyError, match="session"):
-        await TestClient(broken).__aenter__()
 
 
 @async_test

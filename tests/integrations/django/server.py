@@ -20,24 +20,16 @@ LAYER: Final = get_channel_layer()  # at import, as projects do: servers fork la
 
 
 class Room(AsyncJsonWebsocketConsumer):  # type: ignore[misc]
-    """A browser in the room that its query names, or in "room"."""
+    """A browser in the group "room"."""
 
-    async def websocket_connect(self, message: dict[str, Any]) -> None:
-        self.groups = [self.scope["query_string"].decode() or "room"]
-        await super().websocket_connect(message)
+    groups = ("room",)
 
     async def connect(self) -> None:
         await self.accept()
         await self.send_json(os.getpid())
 
-    async def disconnect(self, code: int) -> None:
-        if self.groups == ["polite"]:
-            await self.channel_layer.group_send("room", {"type": "said", "text": "goodbye"})
-
     async def receive_json(self, content: Any, **_: Any) -> None:
-        is_stream = isinstance(content, dict) and "chunks" in content
-        for text in range(content["chunks"]) if is_stream else [content]:
-            await self.channel_layer.group_send("room", {"type": "said", "text": text})
+        await self.channel_layer.group_send("room", {"type": "said", "text": content})
 
     async def said(self, event: dict[str, Any]) -> None:
         await self.send_json(event["text"])

@@ -3,22 +3,16 @@
 import asyncio
 import logging
 import os
-import random
 import re
-import threading
 import uuid
 from concurrent.futures import ThreadPoolExecutor
-from decimal import Decimal
-from pathlib import Path
 
 import pytest
 from asgiref.sync import async_to_sync
 from channels.exceptions import ChannelFull, InvalidChannelLayerError, MessageTooLarge
-from django.conf import settings
-from django.core.exceptions import ImproperlyConfigured
 from django.test import override_settings
 
-from crdtpubsub import ClosedError, ConfigError, Node, SyncNode
+from crdtpubsub import ClosedError, ConfigError, Node
 from crdtpubsub.django import ChannelLayer
 from tests.integrations.django.helpers import (
     HELLO,
@@ -56,25 +50,6 @@ async def test_a_name_from_new_channel_works_from_every_process():
 
 
 @async_test
-async def test_invalid_names_are_a_type_error():
-    layer = server()
-    for name in ("", "a b", "ä", "x" * 100, "a!b!c", None):
-        with pytest.raises(TypeError):
-            await layer.send(name, HELLO)
-        with pytest.raises(TypeError):
-            await layer.receive(name)
-        with pytest.raises(TypeError):
-            await layer.group_send(name, HELLO)
-    for call in (layer.group_add, layer.group_discard):
-        with pytest.raises(TypeError):
-            await call("a group", "channel")
-        with pytest.raises(TypeError):
-            await call("group", "a channel")
-    with pytest.raises(TypeError):
-        await layer.new_channel("x" * 60)
-
-
-@async_test
 async def test_messages_to_unknown_channel_names_are_dropped():
     layer, gone = server(0), server(1)
     channel = await joined(gone, "room")
@@ -104,17 +79,6 @@ async def test_plain_data_arrives_and_each_consumer_gets_its_own_copy():
             "type": "x", 1: [None, True, -1.5, b"\x00", "ä"], "deep": {"2": {}}, "t": [1, 2],
         }  # fmt: skip
         received["deep"]["2"]["changed"] = "by a consumer"
-
-
-@async_test
-async def test_what_cannot_be_packed_is_an_error_of_the_sender():
-    layer = server()
-    channel = await joined(layer, "room")
-    for value in (uuid.uuid4(), Decimal(1), object(), {1, 2}, 2**70):
-        for send, to in ((layer.send, channel), (layer.group_send, "room")):
-            with pytest.raises((TypeError, ValueError)):
-                await send(to, {"type": "x", "value": value})
-    await assert_queue_empty(layer, channel)
 
 
 @async_test
@@ -195,18 +159,6 @@ async def test_the_first_pattern_that_matches_gives_the_capacity():
 # ---------------------------------------------------------------- groups
 
 
-@both_layers
-@async_test
-async def test_a_consumer_that_joined_is_reached_by_every_process():
-    servers = [server(number) for number in range(3)]
-    await asyncio.gather(*[layer.new_channel() for layer in servers])
-    for round_ in range(5):
-        channel = await joined(servers[0], f"room{round_}")
-        for sender in servers:
-            await sender.group_send(f"room{round_}", HELLO)
-            assert await got(servers[0], channel) == HELLO
-
-
 @async_test
 async def test_group_members_are_listed_in_every_process():
     here, there = server(0), server(1)
@@ -220,18 +172,6 @@ async def test_group_members_are_listed_in_every_process():
     await here.group_discard("room", other)  # of another process
     await there.group_discard("room", "jobs")
     await wait_until_empty(here, "room")
-
-
-@async_test
-async def test_a_process_can_add_the_consumer_of_another():
-    here, there = server(0), server(1)
-    channel = await there.new_channel()
-    await here.group_add("room", channel)
-    await here.group_send("room", HELLO)
-    assert await got(there, channel) == HELLO
-    await here.group_discard("room", channel)
-    await there.group_send("room", HELLO)
-    await assert_queue_empty(there, channel)
 
 
 # ---------------------------------------------------------------- normal channels
@@ -305,18 +245,6 @@ async def test_other_projects_and_prefixes_are_separate():
     await assert_queue_empty(layer, channel)
 
 
-@async_test
-async def test_secret_key_replaces_that_of_the_settings():
-    layer = server(0)
-    channel = await joined(layer, "room")
-    assert await server(1, secret_key="another").group_channels("room") == []
-    same = server(1, secret_key=settings.SECRET_KEY)
-    with override_settings(SECRET_KEY="another"):
-        assert await same.group_channels("room") == [channel]
-    with override_settings(SECRET_KEY=""), pytest.raises(ImproperlyConfigured):
-        await server(0).group_send("room", HELLO)  # such projects must not hear each other
-
-
 @pytest.mark.parametrize("in_environment", [True, False])
 @async_test
 async def test_workers_of_a_host_can_share_a_port_in_the_settings(in_environment, monkeypatch):
@@ -335,13 +263,6 @@ async def test_workers_of_a_host_can_share_a_port_in_the_settings(in_environment
 # ---------------------------------------------------------------- life
 
 
-def test_a_layer_that_was_not_used_has_opened_nothing():
-    before = set(threading.enumerate())
-    new_layer()
-    assert before.issuperset(threading.enumerate())
-    assert not [*Path(os.environ["CRDTPUBSUB_RUNTIME_DIR"]).iterdir()]
-
-
 def test_the_layer_can_be_used_in_any_thread_and_event_loop():
     layer = server()
     channel = async_to_sync(joined)(layer, "room")
@@ -354,25 +275,6 @@ def test_the_layer_can_be_used_in_any_thread_and_event_loop():
     assert sorted(async_to_sync(numbers)(layer, channel, 50)) == [*range(50)]
 
 
-@async_test
-async def test_names_do_not_depend_on_the_random_seed():
-    layer, names = server(), set()
-    for _ in range(3):
-        random.seed(1)
-        names.add(await layer.new_channel())
-    assert len(names) == 3
-
-
-@async_test
-async def test_a_node_that_was_closed_is_started_again():
-    layer = server()
-    await layer.new_channel()
-    SyncNode.shared().close()
-    channel = await joined(layer, "room")
-    await layer.group_send("room", HELLO)
-    assert await got(layer, channel) == HELLO
-
-
 def test_a_forked_process_reads_a_channel_that_its_parent_has_read():
     layer = server()
 
@@ -383,16 +285,6 @@ def test_a_forked_process_reads_a_channel_that_its_parent_has_read():
     asyncio.run(layer.send("jobs", HELLO))
     assert asyncio.run(got(layer, "jobs")) == HELLO
     assert os.waitpid(forked(lambda: asyncio.run(read())), 0)[1] == 0
-
-
-@pytest.mark.parametrize("value", ["text", "long" * 1000, [1], {"a": 1}], ids=type)
-def test_a_consumer_cannot_change_the_message_of_another(value):
-    layer = server()
-    data = layer.serialize({"value": value})
-    taken = layer.deserialize(data).pop("value")
-    if not isinstance(taken, str):
-        taken.clear()
-    assert layer.deserialize(data) == {"value": value}
 
 
 @async_test

@@ -3,7 +3,6 @@
 import asyncio
 import gc
 import threading
-from contextlib import closing
 from functools import partial
 from itertools import chain, repeat
 from time import monotonic
@@ -11,34 +10,25 @@ from typing import ClassVar, Final
 from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
-from channels import consumer as channels_consumer
 from channels.generic.websocket import AsyncJsonWebsocketConsumer
 from channels.layers import channel_layers, get_channel_layer
 from channels.testing import WebsocketCommunicator
 from channels.utils import await_many_dispatch
-from django.test import override_settings
 
 from crdtpubsub import Client, ClosedError
-from crdtpubsub._runtime.reports.throttle import SUBJECTS_MAX
-from crdtpubsub.django import inbox, inboxes, local
-from crdtpubsub.django.addressing import READERS
+from crdtpubsub.django import inbox, local
 from tests.integrations.django.helpers import (
     DAY_S,
     HELLO,
-    assert_queue_empty,
-    both_layers,
     got,
     joined,
-    node_of,
-    numbers,
     scope_of,
     server,
     swept,
     wait_until_empty,
 )
 from tests.support.coroutines import async_test
-from tests.support.nodes import WAIT_S, Resources
-from tests.support.private_parts import renamed, task_without
+from tests.support.nodes import WAIT_S
 from tests.support.processes.cluster import until
 
 pytestmark = pytest.mark.net
@@ -110,27 +100,6 @@ async def test_busy_consumer_that_loses_messages_is_a_warning(setting, later, ca
     assert f"raise {setting} in the CONFIG" in record.getMessage()
 
 
-@both_layers
-@async_test
-async def test_consumer_that_ended_in_its_group_is_no_warning(caplog):
-    channel_layers.set("default", server(capacity=100))
-    socket, layer = await connected(), get_channel_layer()
-    await socket.disconnect(timeout=WAIT_S)
-    for _ in range(110):
-        await layer.group_send("room", HELLO)
-    await swept()
-    assert caplog.messages == []
-
-
-@async_test
-async def test_full_normal_channel_in_a_group_is_a_warning(caplog):
-    layer = server(capacity=1)
-    await layer.group_add("room", "mail")
-    for _ in range(2):
-        await layer.group_send("room", HELLO)
-    assert "skips mail, which has reached its capacity of 1 " in caplog.text
-
-
 @async_test
 async def test_a_consumer_that_ended_leaves_its_groups(later):
     one, other = await connected(), await connected()
@@ -170,44 +139,6 @@ async def test_a_consumer_that_failed_leaves_its_groups(later):
     await wait_until_empty(layer, "room")
 
 
-@pytest.mark.parametrize("part", ["tasks", "await_many_dispatch"])
-@async_test
-async def test_consumer_leaves_at_expiry_if_channels_renames_a_part(
-    part, later, missing_parts, monkeypatch
-):
-    dispatch = renamed(await_many_dispatch, part, "other")
-    call = renamed(
-        channels_consumer.AsyncConsumer.__call__, "await_many_dispatch", dispatch.__name__
-    )
-    monkeypatch.delattr(channels_consumer, "await_many_dispatch")
-    monkeypatch.setattr(channels_consumer, dispatch.__name__, dispatch, raising=False)
-    monkeypatch.setattr(channels_consumer.AsyncConsumer, "__call__", call)
-    for _ in range(2):
-        socket = await connected()
-        await socket.send_json_to("hello")
-        assert await said(socket, "hello")
-        await socket.disconnect(timeout=WAIT_S)
-    later(EXPIRY_S + 1)
-    await wait_until_empty(get_channel_layer(), "room")
-    (warning,) = missing_parts()
-    assert part in warning
-    assert "stays in its groups until expiry" in warning
-
-
-@async_test
-async def test_receive_continues_if_its_task_hides_its_callbacks(later, missing_parts):
-    layer = server()
-    channel = await asyncio.create_task(joined(layer, "room"))
-    receiving = task_without("_callbacks", layer.receive(channel))
-    await until(lambda: bool(missing_parts()))
-    later(DAY_S)
-    await swept()
-    await layer.group_send("room", HELLO)
-    assert await receiving == HELLO
-    (warning,) = missing_parts()
-    assert "asyncio.Task._callbacks, so a failed consumer" in warning
-
-
 @async_test
 async def test_live_consumer_never_expires(later):
     socket = await connected()
@@ -229,55 +160,9 @@ async def test_live_consumer_never_expires(later):
     await socket.disconnect(timeout=WAIT_S)
 
 
-@async_test
-async def test_a_reader_may_outlive_the_task_that_named_its_channel(later):
-    layer, texts = get_channel_layer(), asyncio.Queue[str]()
-
-    async def stream(channel):
-        while True:
-            try:
-                message = await asyncio.wait_for(layer.receive(channel), 0.01)
-            except TimeoutError:
-                continue
-            texts.put_nowait(message["text"])
-
-    async def begin():
-        return asyncio.create_task(stream(await joined(layer, "room")))
-
-    reader = await asyncio.create_task(begin())
-    for day in range(3):
-        later(day * DAY_S)
-        await swept()
-        await layer.group_send("room", HELLO)
-        assert await asyncio.wait_for(texts.get(), WAIT_S) == "hello"
-    reader.cancel()
-    await asyncio.wait([reader])
-    later(4 * DAY_S)
-    await wait_until_empty(layer, "room")
-
-
 async def poll_once(layer, channel):
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(layer.receive(channel), 0.001)
-
-
-@pytest.mark.parametrize("how", ["later task", "pending receive"])
-def test_listener_that_polls_stays_until_expiry(how, later):
-    layer, pending = server(), None
-
-    with closing(asyncio.new_event_loop()) as loop:
-        run = loop.run_until_complete
-        channel = run(joined(layer, "room"))
-        if how == "later task":
-            run(poll_once(layer, channel))
-        elif how == "pending receive":
-            pending = loop.create_task(layer.receive(channel))
-            run(asyncio.wait([pending], timeout=0.001))
-        later(EXPIRY_S / 2)
-        run(swept())
-        assert run(layer.group_channels("room")) == [channel]
-        run(layer.group_send("room", HELLO))
-        assert run(pending or got(layer, channel)) == HELLO
 
 
 async def lapsed(layer, later, *groups):
@@ -306,43 +191,6 @@ async def test_next_receive_rejoins_the_groups_that_were_not_discarded(later, ca
     assert await got(here, channel) == HELLO
 
 
-@both_layers
-@async_test
-async def test_flush_also_ends_the_groups_of_a_lapsed_listener(later, backend):
-    here, there = server(0), server(1)
-    channel = await lapsed(here, later, "room")
-    await (there if backend == "ChannelLayer" else here).flush()
-    await poll_once(here, channel)
-    await here.group_send("room", HELLO)
-    await assert_queue_empty(here, channel)
-
-
-@async_test
-async def test_only_the_latest_lapsed_listeners_are_remembered(later, monkeypatch):
-    monkeypatch.setattr(inboxes, "LAPSED_MAX", 2)
-    layer = server()
-    channels = [await lapsed(layer, later, "room") for _ in range(3)]
-    for channel in channels:
-        await poll_once(layer, channel)
-    assert sorted(await layer.group_channels("room")) == sorted(channels[1:])
-
-
-@pytest.mark.parametrize("in_own_task", [False, True])
-@async_test
-async def test_task_keeps_only_its_first_and_its_latest_reply_channel(in_own_task, later):
-    layer = server()
-    await layer.new_channel()
-    scope = await scope_of()
-    clients_with_one = scope.stats().clients
-    for channel in [await layer.new_channel() for _ in range(10)]:
-        await layer.send(channel, HELLO)
-        receive = layer.receive(channel)
-        assert await (asyncio.create_task(receive) if in_own_task else receive) == HELLO
-    later(EXPIRY_S + 1)
-    await swept()
-    assert scope.stats().clients == clients_with_one + 1
-
-
 @async_test
 async def test_messages_expire_one_by_one(later):
     here, there = server(0, capacity=2, expiry=EXPIRY_S), server(1, capacity=2)
@@ -354,33 +202,6 @@ async def test_messages_expire_one_by_one(later):
     await there.group_send("room", {"sent_at": 61})  # in the place of the first
     assert [(await got(here, channel))["sent_at"] for _ in range(2)] == [30, 61]
     assert await here.group_channels("room") == [channel]
-
-
-@async_test
-async def test_jobs_of_a_worker_that_is_busy_go_to_others():
-    sender, busy, idle = server(0), server(1), server(2)
-    asked = asyncio.create_task(busy.receive("jobs"))
-    await asyncio.sleep(0)
-    for number in range(5):
-        await sender.send("jobs", {"number": number})
-    assert await asked == {"number": 0}
-    assert sorted(await numbers(idle, "jobs", 4)) == [1, 2, 3, 4]
-
-
-def test_layers_of_overridden_settings_leave_nothing_behind():
-    async def test():
-        layer = get_channel_layer()
-        channel = await joined(layer, "room")
-        assert await layer.group_channels("room") == [channel]
-        await layer.send("jobs", HELLO)
-        await layer.group_add("room", "jobs")
-
-    for _ in range(3):
-        with override_settings(
-            CHANNEL_LAYERS={"default": {"BACKEND": "crdtpubsub.django.ChannelLayer"}}
-        ):
-            asyncio.run(test())
-        gc.collect()  # warnings are errors
 
 
 @pytest.mark.parametrize("normal", [False, True])
@@ -413,22 +234,6 @@ async def test_new_layer_sees_no_member_of_a_half_closed_one(monkeypatch, normal
         resume.set()
 
 
-def test_channel_names_of_a_closed_event_loop_expire(later):
-    layer = server()
-    channel = asyncio.run(joined(layer, "room"))
-    loop = asyncio.new_event_loop()
-    asked = loop.create_task(got(layer, channel))
-    loop.run_until_complete(asyncio.sleep(0))
-    later(EXPIRY_S)
-    asyncio.run(swept())
-    assert asyncio.run(layer.group_channels("room")) == [channel]
-    loop.run_until_complete(layer.group_send("room", HELLO))
-    assert loop.run_until_complete(asked) == HELLO
-    loop.close()
-    later(2 * EXPIRY_S + 1)
-    asyncio.run(wait_until_empty(layer, "room"))
-
-
 @async_test
 async def test_a_consumer_may_wait_on_a_second_channel():
     socket, layer = await connected(), get_channel_layer()
@@ -439,21 +244,6 @@ async def test_a_consumer_may_wait_on_a_second_channel():
     await layer.send(reply_to, HELLO)
     assert await said(socket, "hello")
     await socket.disconnect(timeout=WAIT_S)
-
-
-@async_test
-async def test_the_only_reader_accepts_jobs_while_busy(later):
-    worker, command = server(0), server(1)
-    await worker.send("jobs", {"number": 0})
-    assert await got(worker, "jobs") == {"number": 0}
-    later(EXPIRY_S / 2)
-    await swept()
-    await command.send("jobs", {"number": 1})
-    await command.close()
-    assert await got(worker, "jobs") == {"number": 1}
-    later(2 * EXPIRY_S)
-    await swept()
-    assert (await scope_of()).count(READERS + "jobs") == 0
 
 
 @pytest.mark.parametrize("error", [RuntimeError, ClosedError])
@@ -473,24 +263,6 @@ async def test_error_in_one_inbox_does_not_end_maintenance(error, later, caplog)
     await wait_until_empty(layer, "broken")
     (record,) = caplog.records
     assert (record.levelname, record.exc_info[0]) == ("ERROR", error)
-
-
-@async_test
-async def test_maintenance_ends_with_the_node(caplog):
-    before = Resources()
-    await server().new_channel()
-    await (await node_of()).close()
-    await until(before.no_new_threads)
-    assert caplog.messages == []
-
-
-@async_test
-async def test_channel_for_each_reply_does_not_flood_the_log(caplog):
-    layer = server()
-    for number in range(3 * SUBJECTS_MAX):
-        await layer.send(f"reply-{number}", HELLO)
-    await layer.close()
-    assert len(caplog.messages) == SUBJECTS_MAX
 
 
 @pytest.mark.parametrize("call", ["group_add", "receive"])

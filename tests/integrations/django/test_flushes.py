@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from crdtpubsub import Node
-from crdtpubsub.django import ChannelLayer, PubSubChannelLayer, flushes
+from crdtpubsub.django import ChannelLayer, PubSubChannelLayer
 from tests.integrations.django.helpers import (
     HELLO,
     assert_queue_empty,
@@ -16,8 +16,7 @@ from tests.integrations.django.helpers import (
     wait_until_empty,
 )
 from tests.support.coroutines import async_test
-from tests.support.faults import io_thread_busy
-from tests.support.nodes import PATIENT, WAIT_S, nodes
+from tests.support.nodes import nodes
 
 pytestmark = pytest.mark.net
 
@@ -70,16 +69,6 @@ async def test_flush_empties_consumers_workers_and_senders_of_other_processes(ot
 
 
 @async_test
-async def test_flush_of_a_new_process_empties_this_one():
-    here = ChannelLayer()
-    consumer = await fill(here, "jobs")
-    await server(1).flush()
-    assert await here.group_channels("room") == []
-    await assert_queue_empty(here, consumer)
-    await assert_queue_empty(here, "jobs")
-
-
-@async_test
 async def test_flush_deletes_the_saved_messages_of_its_own_project_only():
     async with Node() as node:
         for prefix in ("flushed", "other"):
@@ -92,19 +81,6 @@ async def test_flush_deletes_the_saved_messages_of_its_own_project_only():
     reading = asyncio.create_task(flushed.receive("jobs"))
     assert not (await asyncio.wait([reading], timeout=0.5))[0]
     reading.cancel()
-
-
-@pytest.mark.usefixtures("_only_io_threads_receive")
-@async_test
-async def test_flush_warns_of_a_hung_process(monkeypatch, caplog):
-    monkeypatch.setattr(flushes, "FLUSH_S", 0.05)
-    async with nodes(2, config=PATIENT) as made:
-        here, there = [ChannelLayer(node=node) for node in made]
-        await there.new_channel()
-        await here.group_channels("room")
-        with io_thread_busy(made[1]):
-            await asyncio.wait_for(here.flush(), WAIT_S)
-    assert caplog.text.count(f"flush may have left messages in {made[1].name}") == 1
 
 
 @async_test

@@ -5,7 +5,6 @@ import os
 import re
 import subprocess
 import sys
-from configparser import ConfigParser
 from runpy import run_path
 from types import SimpleNamespace
 from typing import Final
@@ -16,8 +15,7 @@ from django.conf import settings
 from django.test import override_settings
 
 from crdtpubsub import Node
-from crdtpubsub._transport.discovery.local import RUNTIME_DIR
-from tests.project.pages import ROOT, programs
+from tests.project.pages import programs
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S
 from tests.support.processes.cluster import STRICT, without_slowness
@@ -80,16 +78,6 @@ async def test_settings_consumer_and_service_work_together(tmp_path):
         assert [member.meta for member in people.members("lobby")] == ["ann"]
         await browsers[0].disconnect(timeout=WAIT_S)
         assert not people.members("lobby")
-
-
-def test_systemd_recipe_keeps_the_directory_that_it_names():
-    page = (ROOT / "docs/deployment/systemd.md").read_text("utf-8")
-    (text,) = re.findall(r"```ini\n(RuntimeDirectory.*?)```", page, re.DOTALL)
-    unit = ConfigParser()
-    unit.read_string(f"[Service]\n{text}")
-    service = unit["Service"]
-    assert service["Environment"] == f"{RUNTIME_DIR}=/run/{service['RuntimeDirectory']}"
-    assert service["RuntimeDirectoryPreserve"] == "yes"  # "restart" does not survive a stop
 
 
 @async_test

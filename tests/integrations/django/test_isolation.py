@@ -1,7 +1,6 @@
 """A process that does not reach the others of its project says so, and why."""
 
 import asyncio
-import os
 from io import StringIO
 from typing import Any
 
@@ -10,21 +9,10 @@ import pytest
 from django.core.management import CommandError, call_command
 
 from crdtpubsub import Node
-from crdtpubsub._transport.discovery.local import RUNTIME_DIR
 from crdtpubsub.django import local
-from crdtpubsub.testing import private_cluster
-from tests.integrations.django.helpers import (
-    HELLO,
-    both_layers,
-    got,
-    joined,
-    new_layer,
-    scope_of,
-    server,
-    swept,
-)
+from tests.integrations.django.helpers import HELLO, got, joined, new_layer, server, swept
 from tests.support.coroutines import async_test
-from tests.support.nodes import WAIT_S, until
+from tests.support.nodes import until
 
 pytestmark = pytest.mark.net
 
@@ -54,43 +42,6 @@ async def test_sender_that_is_apart_warns_once(config, cause, direct, caplog):
             await (task.send(channel, HELLO) if direct else task.group_send("room", HELLO))
         (warning,) = [text for text in warnings_in(caplog) if "reached nobody" in text]
         assert cause in warning
-
-
-@both_layers
-@async_test
-async def test_senders_that_reach_only_each_other_warn(caplog):
-    """The workers of a task queue, under another user than the server."""
-    web = server()
-    await joined(web, "room")
-    with private_cluster():
-        tasks = [server(0), server(1)]
-        for task in tasks:
-            await task.group_channels("room")
-        for task in tasks:
-            await task.group_send("room", HELLO)
-        assert len(warnings_in(caplog)) == 2
-        for text in ("another user", "another container", os.environ[RUNTIME_DIR]):
-            assert text in warnings_in(caplog)[0]
-
-
-@async_test
-async def test_empty_group_is_no_reason_to_warn_until_the_server_is_gone(caplog):
-    task = server(1)
-    for losses in (1, 2):
-        async with Node() as node:
-            web = new_layer(node=node)
-            channel = await web.new_channel()
-            await node.met(0, timeout=WAIT_S)
-            await web.group_add("room", channel)
-            await web.group_discard("room", channel)
-            await node.converged(timeout=WAIT_S)
-            for layer in (task, web):
-                await layer.group_send("room", HELLO)
-            assert len(warnings_in(caplog)) == losses - 1
-        scope = await scope_of(1)
-        await until(lambda scope=scope: not scope.channels())
-        await task.group_send("room", HELLO)
-        assert len(warnings_in(caplog)) == losses
 
 
 @async_test

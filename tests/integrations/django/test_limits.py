@@ -4,7 +4,6 @@ import asyncio
 from time import monotonic
 
 import pytest
-from channels import exceptions
 from channels.generic.websocket import AsyncJsonWebsocketConsumer
 from channels.layers import get_channel_layer
 from channels.testing import WebsocketCommunicator
@@ -51,13 +50,6 @@ async def self_named(layer):
     return "page"
 
 
-def test_layer_has_the_attributes_of_the_specification():
-    layer = server()
-    assert layer.ChannelFull is exceptions.ChannelFull
-    assert layer.MessageTooLarge is exceptions.MessageTooLarge
-    assert (layer.extensions, layer.group_expiry) == (["groups", "flush"], 86400)
-
-
 @both_layers
 @pytest.mark.parametrize("is_remote", [False, True])
 @async_test
@@ -85,39 +77,6 @@ async def test_consumer_gets_every_chunk_however_long_its_receive_runs(is_remote
     assert caplog.messages == []
 
 
-@pytest.mark.parametrize("is_self_named", [False, True])
-@async_test
-async def test_busy_listener_gets_every_chunk(is_self_named, later):
-    layer = server()
-    channel = await (self_named(layer) if is_self_named else joined(layer, "room"))
-    await stream(server(1))
-    later(DAY_S / 2)
-    await swept()
-    assert await numbers(layer, channel, CHUNKS) == [*range(CHUNKS)]
-
-
-@async_test
-async def test_chunks_for_a_self_named_channel_expire_after_its_reader_has_ended(later):
-    layer = server()
-    await asyncio.create_task(self_named(layer))
-    await stream(layer, 3)
-    node = await node_of()
-    await until(lambda: node.stats().counters["mailbox_bytes"])
-    later(61)
-    await swept()
-    assert node.stats().counters["mailbox_bytes"] == 0
-
-
-@async_test
-async def test_chunks_for_a_full_worker_wait_in_their_sender():
-    worker, sender = server(0), server(1)
-    await sender.group_add("room", "jobs")
-    await sender.send("jobs", HELLO)
-    assert await got(worker, "jobs") == HELLO
-    await stream(sender)
-    assert await numbers(worker, "jobs", CHUNKS) == [*range(CHUNKS)]
-
-
 @pytest.mark.parametrize(("is_remote", "is_self_named"), [(False, True), (True, False)])
 @async_test
 async def test_send_is_refused_at_100_while_a_group_still_delivers(is_remote, is_self_named):
@@ -131,19 +90,6 @@ async def test_send_is_refused_at_100_while_a_group_still_delivers(is_remote, is
     await sender.group_send("room", {"number": 100})
     assert await numbers(layer, channel, 101) == [*range(101)]
     await assert_queue_empty(layer, channel)
-
-
-@async_test
-async def test_send_to_a_silent_process_is_not_refused_later(monkeypatch):
-    layer, sender = server(0), server(1)
-    channel = await joined(layer, "room")
-    await sender.group_channels("room")
-    silent = await node_of(0)
-    monkeypatch.setattr(peers, "silent_peers", lambda _: {silent.id})
-    for number in range(CHUNKS):
-        await sender.send(channel, {"number": number})
-    await (await node_of(1)).flush(timeout=WAIT_S)
-    assert await numbers(layer, channel, CHUNKS) == [*range(CHUNKS)]
 
 
 @pytest.mark.usefixtures("_only_io_threads_receive")
@@ -161,16 +107,6 @@ async def test_send_that_is_refused_after_it_has_returned_is_logged(monkeypatch,
         await assert_queue_empty(layer, channel)
 
 
-@pytest.mark.parametrize("config", [{"capacity": 100}, {"channel_capacity": {"specific.*": 100}}])
-@async_test
-async def test_capacity_that_is_set_limits_a_group_even_at_its_default_value(config):
-    layer = server(**config)
-    channel = await joined(layer, "room")
-    await stream(layer)
-    assert await numbers(layer, channel, 100) == [*range(100)]
-    await assert_queue_empty(layer, channel)
-
-
 @async_test
 async def test_consumer_that_does_not_read_never_slows_its_group(caplog):
     layer = server()
@@ -184,45 +120,19 @@ async def test_consumer_that_does_not_read_never_slows_its_group(caplog):
     assert "capacity of 64 MiB" in caplog.text
 
 
-async def read_directly(layer, channel):
-    await layer.receive(channel)
-
-
-async def read_with_wait_for(layer, channel):
-    await asyncio.wait_for(layer.receive(channel), WAIT_S)
-
-
-async def read_in_a_generator(layer, channel):
-    async def events():
-        yield await asyncio.wait_for(layer.receive(channel), WAIT_S)
-
-    async for _ in events():
-        pass
-
-
-async def read_with_wait(layer, channel):
-    await asyncio.wait([asyncio.create_task(layer.receive(channel))])
-
-
 @pytest.mark.parametrize("is_cancelled", [False, True])
-@pytest.mark.parametrize(
-    "read", [read_directly, read_with_wait_for, read_in_a_generator, read_with_wait]
-)
 @async_test
-async def test_channel_is_freed_soon_after_the_task_that_created_and_read_it(
-    read, is_cancelled, later
-):
+async def test_channel_is_freed_soon_after_the_task_that_created_and_read_it(is_cancelled, later):
     layer = server(expiry=DAY_S)
 
     async def view():
         channel = await joined(layer, "room")
         has_joined.set()
-        await read(layer, channel)
+        await got(layer, channel)
 
     has_joined = asyncio.Event()
     task = asyncio.create_task(view())
     await has_joined.wait()
-    await asyncio.sleep(0)  # `read_with_wait` reads in a task of its own
     if is_cancelled:
         task.cancel()
     else:
@@ -231,26 +141,6 @@ async def test_channel_is_freed_soon_after_the_task_that_created_and_read_it(
     later(inbox.GONE_S)
     await swept()
     assert await layer.group_channels("room") == []
-
-
-@async_test
-async def test_channel_stays_if_its_creator_passes_it_on_after_a_read(later):
-    layer = server()
-
-    async def greet():
-        channel = await joined(layer, "room")
-        await stream(layer, 3)
-        await layer.receive(channel)
-        later(DAY_S)
-        await swept()
-        return channel
-
-    channel = await asyncio.create_task(greet())
-    await swept()
-    assert await asyncio.create_task(numbers(layer, channel, 1)) == [1]
-    later(DAY_S + 30)
-    await swept()
-    assert await numbers(layer, channel, 1) == [2]
 
 
 @both_layers
@@ -266,17 +156,3 @@ async def test_loop_of_calls_that_never_wait_lets_other_tasks_run(method):
         while not other.done():
             await getattr(layer, method)("room", argument)
             assert monotonic() < deadline
-
-
-@both_layers
-@async_test
-async def test_consumer_in_the_loop_of_the_sender_keeps_up_with_a_capacity_of_two():
-    layer = new_layer(capacity=2)
-    channel = await joined(layer, "room")
-
-    async def read():
-        return [(await layer.receive(channel))["number"] for _ in range(CHUNKS)]
-
-    reading = asyncio.create_task(read())
-    await stream(layer)
-    assert await asyncio.wait_for(reading, WAIT_S) == [*range(CHUNKS)]

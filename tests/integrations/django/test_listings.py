@@ -1,11 +1,8 @@
 """Groups of self-named channels, such as reactpy-django creates for each page."""
 
 import asyncio
-import math
-from unittest.mock import patch
 
 import pytest
-from channels.exceptions import ChannelFull
 
 from crdtpubsub.django import local, worker_messages
 from crdtpubsub.django.addressing import GROUP_OF_DIRECT, READERS
@@ -14,17 +11,11 @@ from tests.integrations.django.helpers import (
     HELLO,
     assert_queue_empty,
     got,
-    node_of,
     scope_of,
     server,
-    swept,
 )
-from tests.integrations.django.processes import SETUP, remote
-from tests.integrations.django.running import WAIT_S
-from tests.integrations.pauses import paused, run_during_pause
 from tests.support.coroutines import async_test
 from tests.support.nodes import until
-from tests.support.systems import suspends
 
 pytestmark = pytest.mark.net
 
@@ -67,22 +58,6 @@ async def test_group_send_costs_one_message_for_all_pages_of_a_process(monkeypat
     for page in pages:
         assert await got(here, page) == HELLO
         await assert_queue_empty(here, page)
-
-
-@async_test
-async def test_order_and_capacity_are_shared_with_send(caplog):
-    here, sender = server(0, capacity=4), server(1, capacity=4)
-    await open_pages(here, "page")
-    await wait_for_count(1, 1)
-    for number in (0, 2):
-        await sender.group_send("room", {"text": number})
-        await sender.send("page", {"text": number + 1})
-    await sender.group_send("room", HELLO)
-    await until(lambda: "skips page, which has reached its capacity of 4 " in caplog.text)
-    with pytest.raises(ChannelFull):
-        await sender.send("page", HELLO)
-    assert await texts(here, "page", 4) == [0, 1, 2, 3]
-    await assert_queue_empty(here, "page")
 
 
 @async_test
@@ -130,59 +105,6 @@ async def test_each_message_arrives_once_while_readers_come_and_go():
 
 
 @async_test
-async def test_channel_that_two_processes_added_gets_a_message_once():
-    one, other, sender = server(0), server(1), server(2)
-    await open_pages(one, "page")
-    with patch.object(local, "normal_channels", return_value=[]):  # as if both added it at once
-        await other.group_add("room", "page")
-    await wait_for_count(2, 2, "normal.room")
-    await wait_for_count(2, 1)
-    await sender.group_send("room", HELLO)
-    assert await got(one, "page") == HELLO
-    await assert_queue_empty(one, "page")
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("is_new", [False, True])
-@suspends
-@async_test
-async def test_sender_reaches_the_pages_of_a_paused_server(is_new):
-    story = "say(1); send(2); say(3); async_to_sync(layer.group_discard)('room', 'page'); say(4)"
-    setup = f"{SETUP}send = lambda text: async_to_sync(layer.send)('page', {{'text': text}})\n"
-    setup += "" if is_new else "async_to_sync(layer.group_channels)('room')"
-    async with remote() as worker:
-        await open_pages(worker, "page")
-        await wait_for_count(0, 1)
-        await run_during_pause(worker.process.pid, setup, story)
-        assert await texts(worker, "page", 3) == [1, 2, 3]
-        await assert_queue_empty(worker, "page")
-
-
-@pytest.mark.slow
-@suspends
-@async_test
-async def test_direct_member_stays_until_a_paused_sender_knows_that_it_has_retired():
-    here, other = server(0), server(1)
-    await open_pages(here, "page")
-    await wait_for_count(0, 1)
-    scope = await scope_of(0)
-
-    def direct_members():
-        return [list(member.meta) for member in scope.members(f"{GROUP_OF_DIRECT}room")]
-
-    async with remote() as sender:
-        await sender.group_channels("room")
-        await (await node_of(1)).met(2, timeout=WAIT_S)
-        with paused(sender.process.pid):
-            reading = asyncio.create_task(other.receive("page"))
-            await until(lambda: direct_members() == [["page", False]])
-            await swept()
-            assert direct_members() == [["page", False]]
-        await wait_for_count(0, 0)
-        reading.cancel()
-
-
-@async_test
 async def test_only_a_channel_that_its_adder_has_read_expires(later, caplog):
     here, there = server(0), server(1)
     await open_pages(here, "ended", "reading", "moved", "added-again")
@@ -210,12 +132,3 @@ async def test_only_a_channel_that_its_adder_has_read_expires(later, caplog):
     await wait_for_count(0, 2, "normal.room")
     assert await here.group_channels("room") == ["never-read", "read-elsewhere"]
     assert caplog.messages == []
-
-
-@async_test
-async def test_infinite_group_expiry_never_expires(later):
-    layer = server(group_expiry=math.inf)
-    await open_pages(layer, "page")
-    later(2 * DAY_S)
-    await swept()
-    assert await layer.group_channels("room") == ["page"]

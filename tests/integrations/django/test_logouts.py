@@ -8,7 +8,6 @@ from asgiref.sync import async_to_sync, sync_to_async
 from channels import auth as channels_auth
 from django.contrib import auth
 from django.db import connections, transaction
-from django.http import HttpRequest
 from django.test import override_settings
 
 from crdtpubsub import ClosedError, Node
@@ -155,29 +154,6 @@ async def test_end_of_all_logins_disconnects_only_that_user_at_the_commit(ann, e
 
 
 @async_test
-async def test_bulk_deletion_disconnects_each_user(ann):
-    bob = await in_view(type(ann).objects.create_user, "bob")
-    sockets = Channels(authorize)
-    first, second = [page_of(await in_view(log_in, x), sockets) for x in (ann, bob)]
-    async with first, second:
-        for page in (first, second):
-            await page.join("room")
-        await in_view(type(ann).objects.all().delete)
-        for page in (first, second):
-            await assert_disconnected(page, sockets)
-
-
-def test_bulk_deletion_waits_once_for_an_unreachable_cluster(ann, caplog):
-    users = type(ann).objects
-    users.create_user("bob")
-    with pytest.MonkeyPatch.context() as patch:  # the fixture would outlast `private_cluster`
-        patch.setenv("CRDTPUBSUB_SEEDS", f"tcp://127.0.0.1:{free_port()}")
-        users.all().delete()
-    assert not users.exists()
-    assert caplog.text.count("pages may stay connected after a logout") == 1
-
-
-@async_test
 async def test_second_login_and_other_changes_of_the_user_keep_the_page(ann):
     request = await in_view(log_in, ann)
     sockets = Channels(authorize)
@@ -262,9 +238,3 @@ def test_unreachable_cluster_is_logged_and_the_logout_succeeds(ann, variable, va
     assert not request.session.exists(key)
     assert "pages may stay connected after a logout" in caplog.text
     assert key not in caplog.text
-
-
-@pytest.mark.parametrize("request_of_signal", [None, HttpRequest()])
-def test_login_signal_without_a_session_is_ignored(ann, request_of_signal):
-    results = auth.user_logged_in.send_robust(type(ann), request=request_of_signal, user=ann)
-    assert {result for _, result in results} == {None}

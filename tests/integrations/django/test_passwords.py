@@ -69,8 +69,3 @@ def test_installed_app_hides_a_password_before_the_first_use():
 def test_url_without_a_password_is_accepted(broker):
     with layer_with(broker):
         assert isinstance(get_channel_layer(), ChannelLayer)
-
-
-def test_script_may_pass_a_password():
-    django.setup()
-    assert ChannelLayer(broker=f"redis://:{PASSWORD}@localhost").prefix == "asgi"

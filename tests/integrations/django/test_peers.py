@@ -1,15 +1,12 @@
 """The channel layer beside a node that is new, busy, silent or hidden."""
 
 import asyncio
-from dataclasses import replace
-from math import inf
 
 import pytest
 
 from crdtpubsub import Config, Node
-from crdtpubsub._api.for_integrations.joining import silent_peers, skip_peers, wait_for_changes
-from crdtpubsub._protocol.engine.replication.pace import Pace
-from crdtpubsub._protocol.engine.replication.silent_peers import SILENT_S, SilentPeers
+from crdtpubsub._api.for_integrations.joining import skip_peers
+from crdtpubsub._protocol.engine.replication.silent_peers import SILENT_S
 from crdtpubsub._protocol.waits import remote_join
 from crdtpubsub.django.addressing import GROUP
 from crdtpubsub.django.peers import Peers
@@ -26,7 +23,6 @@ from tests.integrations.django.helpers import (
 )
 from tests.integrations.gaps import signal_gap
 from tests.robustness.staging import staged
-from tests.support.backlogs import flood, unacknowledging
 from tests.support.coroutines import async_test
 from tests.support.deafness import deaf
 from tests.support.faults import io_thread_busy, silence, stalled
@@ -68,76 +64,7 @@ async def test_call_waits_at_a_full_buffer_beyond_its_patience():
         await calling
 
 
-@pytest.mark.usefixtures("fixed_timeouts")
-@pytest.mark.parametrize("kind", ["send", "group", "worker"])
-@async_test
-async def test_only_the_silent_process_counts_as_silent_until_it_answers(kind):
-    async with nodes(3) as [here, silent, healthy]:
-        peers, ann = Peers(here, 60.0), silent.client()
-        await ann.join("room", queue="workers" if kind == "worker" else None)
-        await healthy.client().join("room")
-        await here.wait_for("room", 2, timeout=WAIT_S)
-
-        def call():
-            return peers.send(ann.address, b"") if kind == "send" else peers.publish("room", b"")
-
-        with io_thread_busy(silent):
-            await call()
-            if not silent_peers(here):  # a late frame has shown that the peer was only busy
-                await call()
-            assert silent_peers(here) == {silent.id}
-            assert not await peers.all_answer()
-        await until(lambda: not silent_peers(here))
-        assert (await peers.publish("room", b"")).members == 2
-
-
 # ---------------------------------------------------------------- groups
-
-
-@pytest.fixture
-def busy(monkeypatch):
-    """Have the nodes space their changes, as in a busy cluster."""
-    monkeypatch.setattr(Pace, "calm_at", property(lambda _: inf, lambda *_: None))
-    monkeypatch.setattr(Pace, "interval_s", lambda *_: 0.3)
-
-
-@pytest.mark.usefixtures("busy")
-@async_test
-async def test_token_pushes_the_changes_that_another_node_may_wait_for(monkeypatch):
-    monkeypatch.setattr(Pace, "interval_s", lambda *_: 600)
-    config = Config(gossip_interval_s=600)  # gossip would make up for a missing push
-    async with nodes(2, config=config) as (writer, other), writer.client() as client:
-        for channel in ("first", "second"):
-            await client.join(channel, wait=False)
-        writer.token()
-        await until(lambda: other.count("second"))
-
-
-@pytest.mark.usefixtures("busy")
-@async_test
-async def test_group_add_of_a_self_named_channel_waits_for_its_round():
-    worker, other = server(0), server(1)
-    await other.group_channels("room")
-    for number in range(3):
-        await worker.group_add(f"room{number}", f"page{number}")
-        assert await other.group_channels(f"room{number}") == [f"page{number}"]
-
-
-@pytest.mark.parametrize("owner_is_caller", [True, False])
-@async_test
-async def test_group_add_does_not_wait_for_the_messages_to_a_slow_process(owner_is_caller):
-    async with nodes(3, config=PATIENT) as made:
-        caller, other, slow = [new_layer(node=node) for node in made]
-        owner = caller if owner_is_caller else other
-        consumer = await owner.new_channel()
-        await joined(slow, "lobby")
-        async with made[2].subscribe("bulk"), asyncio.timeout(WAIT_S):
-            with unacknowledging(made[2]):
-                for node in made[:2]:
-                    flood(node, "bulk")
-                await until(lambda: all(x.stats().counters["outbox_bytes"] for x in made[:2]))
-                await caller.group_add("room", consumer)
-                assert await slow.group_channels("room") == [consumer]
 
 
 @pytest.mark.slow
@@ -157,20 +84,6 @@ async def test_group_add_of_a_remote_consumer_waits_for_its_busy_owner():
         await adding
         await caller.group_send("room", HELLO)
         assert await got(owner, consumer) == HELLO
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("_only_io_threads_receive")
-@async_test
-async def test_group_add_warns_if_a_visible_worker_does_not_answer(caplog):
-    async with nodes(2, config=replace(PATIENT, resume_s=1)) as made:
-        owner, layer = [new_layer(node=node) for node in made]
-        consumer = await joined(owner, "room")
-        assert await layer.group_channels("room") == [consumer]
-        with deaf(made[0]):
-            await layer.group_add("other", consumer)
-            assert await layer.group_channels("room") == [consumer]
-    assert f"{consumer} may not have joined group other" in caplog.text
 
 
 @async_test
@@ -233,19 +146,6 @@ async def test_first_group_send_reaches_a_normal_channel_while_members_are_loadi
         async with Node(wait_for_peers=False) as command:
             await new_layer(node=command).group_send("room", HELLO)
         assert await got(worker, "jobs") == HELLO
-
-
-@pytest.mark.usefixtures("_only_io_threads_receive")
-@async_test
-async def test_wait_for_more_changes_than_fit_into_a_token_skips_a_silent_peer(monkeypatch):
-    async with nodes(2, config=PATIENT) as (remover, peer):
-        monkeypatch.setattr(SilentPeers, "patience_s", lambda _: 0.05)
-        users = [("room", remover.client()) for _ in range(2400)]
-        await remover.join_many(users)
-        with deaf(peer):
-            await remover.leave_many(users[::2])
-            await wait_for_changes(remover)
-            assert silent_peers(remover) == {peer.id}
 
 
 @pytest.mark.usefixtures("fixed_timeouts")

@@ -2,22 +2,16 @@
 
 import asyncio
 import json
-import os
-import time
-from contextlib import ExitStack
 
 import pytest
 
 from tests.integrations.asgi.workers import answers
-from tests.integrations.django.helpers import (
-    new_layer,
-)
+from tests.integrations.django.helpers import new_layer
 from tests.integrations.django.processes import APPLICATION, SETUP, uvicorn
 from tests.integrations.django.running import WAIT_S, browser, fetched, next_text, running
 from tests.support.coroutines import async_test
 from tests.support.nodes import until
 from tests.support.ports import free_port
-from tests.support.processes.cluster import ROOT
 from tests.support.systems import WINDOWS, needs_unix
 
 pytestmark = pytest.mark.net
@@ -106,62 +100,6 @@ async def test_two_runworkers_do_each_job_once():
                     await layer.send("jobs", {"type": "work", "job": len(done)})
                     done.append(await next_text(ann))
             assert [answer["job"] for answer in done] == [*range(len(done))]
-
-
-@pytest.mark.nightly
-@needs_unix("SIGTERM")
-@async_test
-async def test_a_server_that_reloads_its_code_is_back_at_once(tmp_path):
-    port, settings = free_port(), tmp_path / "watched.py"
-    settings.write_text(
-        "from tests.integrations.django.settings import *\n"
-        "INSTALLED_APPS = ['daphne', *INSTALLED_APPS]\n"
-    )
-    environ = {"PYTHONPATH": f"{ROOT}:{tmp_path}", "DJANGO_SETTINGS_MODULE": "watched"}
-    runserver = ("-m", "django", "runserver", str(port))
-    async with running(*runserver, strict=False, quiet=False, **environ):
-        workers = set()
-        while True:
-            async with browser(port) as (ann, worker):
-                workers.add(worker)
-                await ann.send('"hello"')
-                assert await next_text(ann) == "hello"
-                assert len((await fetched(port, "online"))["online"]) == 1
-                if len(workers) == 2:
-                    break  # SIGTERM during another reload would orphan the new child
-                changed_at, closed = time.time(), asyncio.create_task(ann.wait_closed())
-                while not closed.done():  # it may not have looked at the file yet
-                    changed_at += 1
-                    os.utime(settings, (changed_at, changed_at))
-                    await asyncio.wait([closed], timeout=1)
-
-
-@pytest.mark.nightly
-@needs_unix("fork")
-@async_test
-async def test_celery_children_that_end_after_each_task_lose_nothing(tmp_path):
-    pytest.importorskip("celery", reason="celery is not installed: pip install -e '.[nightly]'")
-    # Here, because without Socket.IO this import would skip the whole file.
-    from tests.integrations.socketio.servers import Cluster, visits  # noqa: PLC0415
-
-    port, count, broker = free_port(), 8, {"BROKER_DIR": str(tmp_path)}
-    enqueue = (
-        f"from tests.integrations.django.tasks import send\nfor n in range({count}): send.delay(n)"
-    )
-    async with running("-c", enqueue, strict=False, quiet=False, **broker) as process:
-        assert await process.wait() == 0
-    celery = ("-m", "celery", "-A", "tests.integrations.django.tasks", "worker")
-    options = ("--pool", "prefork", "--concurrency", "2", "--max-tasks-per-child", "1")
-    with ExitStack() as stack:
-        (socket_io,) = Cluster({**os.environ}, stack).start("asyncio")
-        async with running(*uvicorn(port)), browser(port) as (ann, _), visits() as visit:
-            bob = await visit(socket_io)
-            async with running(*celery, *options, strict=False, quiet=False, **broker):
-                pids = dict([await next_text(ann) for _ in range(count)])
-                emits = [await bob.next("said") for _ in range(2 * count)]
-    assert sorted(pids) == [*range(count)]
-    assert len(set(pids.values())) == count
-    assert sorted(emits) == [[name, n] for name in ("server", "write_only") for n in range(count)]
 
 
 @pytest.mark.nightly

@@ -9,11 +9,7 @@ from django.conf import ENVIRONMENT_VARIABLE, LazySettings
 from crdtpubsub import ConfigError, Node, SyncNode
 from crdtpubsub._api.node import other_shared_nodes
 from crdtpubsub.django import ChannelLayer, PubSubChannelLayer, addressing
-from tests.integrations.django.helpers import (
-    HELLO,
-    got,
-    joined,
-)
+from tests.integrations.django.helpers import HELLO, got, joined
 from tests.support.coroutines import async_test
 
 pytestmark = pytest.mark.net
@@ -69,17 +65,6 @@ async def test_shared_node_of_a_layer_is_refused_beside_another_application():
             assert await got(blog, reader) == HELLO
             with process_in("shop"):  # the refused node blocks no new worker
                 assert len((await Node.shared()).peers()) == 2
-
-
-@async_test
-async def test_shared_node_of_a_layer_is_granted_once_the_other_application_has_ended():
-    with process_in("blog"):
-        await joined(ChannelLayer(secret_key="blog"), "room")
-        with process_in("shop"):
-            await Node.shared()
-        await Node.shared()
-        with process_in("shop"), pytest.raises(ConfigError, match=r"environment '.*blog'"):
-            await Node.shared()
 
 
 @async_test

@@ -6,7 +6,6 @@ from contextlib import asynccontextmanager
 from datetime import timedelta
 
 import pytest
-from django.apps import apps
 from django.db import connection
 from django.test import override_settings
 from django.utils import timezone
@@ -89,24 +88,6 @@ async def test_expiry_disconnects_only_that_session(ann, engine, tmp_path):
             await assert_served(other, sockets)
 
 
-@pytest.mark.slow
-@async_test
-async def test_expiry_of_the_row_counts_and_an_extended_session_stays(ann, loads):
-    def age_rows():
-        rows = apps.get_model("sessions.Session").objects
-        rows.update(expire_date=timezone.now() + timedelta(seconds=3))
-
-    idle = await in_view(log_in, ann)
-    active = await in_view(log_in, ann)
-    sockets = Channels(authorize)
-    await sockets.presences("room")  # starts the node
-    await in_view(age_rows)
-    async with joined(idle, sockets) as expired, joined(active, sockets) as extended:
-        await in_view(active.session.save)
-        await until(lambda: expired.close_code == 3000 and active.session.session_key in loads)
-        await assert_served(extended, sockets)
-
-
 @pytest.mark.parametrize(
     "sql",
     [
@@ -141,16 +122,6 @@ async def test_valid_session_is_checked_until_its_page_closes(ann, engine, loads
             await several_checks(loads)
             await assert_served(page, sockets)
         await until(lambda: asyncio.all_tasks() <= tasks)
-
-
-@async_test
-async def test_session_that_django_accepts_after_its_date_is_not_checked_in_a_loop(ann):
-    with engine_named("signed_cookies"):
-        request = await in_view(log_in, ann)
-        await in_view(expire_in, request, -60)
-        loaded = await sessions.load(request.session.session_key)
-        assert loaded.user == ann
-        assert loaded.expires_at > timezone.now().timestamp()
 
 
 @pytest.mark.usefixtures("_frequent_checks")

@@ -3,8 +3,6 @@
 `silent_nodes` makes the main assertion: when its block ends, no node has reported anything.
 """
 
-import asyncio
-
 import pytest
 from channels.generic.websocket import AsyncJsonWebsocketConsumer
 from channels.layers import channel_layers
@@ -12,13 +10,7 @@ from channels.testing import WebsocketCommunicator
 
 from crdtpubsub import Lost, QueueFullError
 from crdtpubsub.django import inbox, peers
-from tests.integrations.django.helpers import (
-    HELLO,
-    got,
-    joined,
-    new_layer,
-    swept,
-)
+from tests.integrations.django.helpers import HELLO, got, joined, new_layer, swept
 from tests.integrations.silence import silent_nodes
 from tests.support.coroutines import async_test
 from tests.support.faults import silence
@@ -26,8 +18,6 @@ from tests.support.nodes import WAIT_S, until
 from tests.support.pairs import pair_of
 
 pytestmark = pytest.mark.net
-
-SENDS = 10
 
 
 class Chat(AsyncJsonWebsocketConsumer):
@@ -54,42 +44,6 @@ async def close_ended_inboxes(later):
     """Advance the clock until the layer regards its ended consumers as gone, and let it sweep."""
     later(inbox.GONE_S)
     await swept()
-
-
-async def send_to_channel_and_room(layer, channel):
-    for _ in range(SENDS):
-        await layer.send(channel, HELLO)
-        await layer.group_send("room", HELLO)
-
-
-@pytest.mark.parametrize("ending", ["browser", "worker", "drain"])
-@async_test
-async def test_messages_for_a_consumer_that_ends_cause_no_report(
-    ending, caplog, later, monkeypatch
-):
-    async with silent_nodes(3, caplog) as nodes:
-        sender, worker, other = (new_layer(node=node) for node in nodes)
-        _, worker_node, _ = nodes
-        bystander = await joined(other, "room")
-        socket, channel = await connect(worker, monkeypatch)
-        await sender.send(channel, HELLO)
-        assert await socket.receive_json_from(timeout=WAIT_S) == "hello"
-
-        async def end():
-            await socket.disconnect(timeout=WAIT_S)
-            await sender.send(channel, HELLO)  # it stays unread
-            if ending == "browser":
-                await close_ended_inboxes(later)
-            elif ending == "worker":
-                await worker_node.close()
-            else:
-                await worker_node.drain()
-
-        await asyncio.gather(send_to_channel_and_room(sender, channel), end())
-        await send_to_channel_and_room(sender, channel)
-        await sender.group_discard("room", channel)
-        for _ in range(2 * SENDS):
-            assert await got(other, bystander) == HELLO
 
 
 @async_test

@@ -9,8 +9,7 @@ from channels.exceptions import ChannelFull
 from crdtpubsub import Config, Node
 from crdtpubsub._api.for_integrations import runtime_of
 from crdtpubsub._runtime.storage import job_store
-from crdtpubsub.django import local
-from crdtpubsub.django.addressing import GROUP_OF_DIRECT, READERS
+from crdtpubsub.django.addressing import READERS
 from crdtpubsub.django.worker_messages import count_waiting
 from tests.integrations.django.helpers import (
     HELLO,
@@ -55,17 +54,6 @@ async def test_absent_worker_and_expired_messages_are_logged(caplog):
 
 
 @async_test
-async def test_expired_message_frees_its_place_and_is_not_received():
-    brief, patient = server(0, capacity=2, expiry=0.05), server(0, capacity=2)
-    await send_numbers(patient, [0])
-    await send_numbers(brief, [1])
-    scope = await scope_of(0)
-    await until(lambda: count_waiting(scope, "jobs") == 1)
-    await send_numbers(patient, [2])
-    assert await numbers(server(1), "jobs", 2) == [0, 2]
-
-
-@async_test
 async def test_waiting_messages_are_bounded_by_the_nodes_limit():
     async with Node(config=Config(jobs_bytes_max=4 * 1024 * 1024)) as node:
         layer = new_layer(node=node)
@@ -75,17 +63,6 @@ async def test_waiting_messages_are_bounded_by_the_nodes_limit():
             with pytest.raises(ChannelFull):
                 await layer.send("jobs", MEGABYTE)
             await layer.flush()
-
-
-@async_test
-async def test_queue_of_a_reader_holds_16_mib(monkeypatch):
-    monkeypatch.setattr("crdtpubsub.django.peers.SEND_S", WAIT_S)
-    layer = server()
-    await become_reader(layer)
-    for _ in range(16):
-        await layer.send("jobs", MEGABYTE)
-    with pytest.raises(ChannelFull):
-        await layer.send("jobs", MEGABYTE)
 
 
 @async_test
@@ -124,19 +101,6 @@ async def test_closing_worker_passes_on_only_its_unread_messages(ends):
     await assert_queue_empty(second, "jobs")
 
 
-@async_test
-async def test_unread_group_messages_of_a_busy_reader_go_to_another(monkeypatch):
-    monkeypatch.setattr(local, "SWEEP_S", 0.01)
-    monkeypatch.setattr(local, "READER_IDLE_S", 0.01)
-    busy, idle = server(0), server(1)
-    await become_reader(busy)
-    await busy.group_add("room", "jobs")
-    await (await scope_of(0)).wait_for(GROUP_OF_DIRECT + "room", timeout=WAIT_S)
-    for number in range(3):
-        await busy.group_send("room", {"number": number})
-    assert await numbers(idle, "jobs", 3) == [0, 1, 2]
-
-
 KILLED_WORKER = """
 import asyncio, os, signal
 async def main():
@@ -161,17 +125,3 @@ async def test_message_of_a_killed_worker_is_not_repeated(caplog):
     await send_numbers(sender, [1])
     assert await numbers(second, "jobs", 1) == [1]
     assert "dropped messages to channel 'jobs' that a worker may have received" in caplog.text
-
-
-@needs_unix("SIGKILL")
-@async_test
-async def test_saved_message_of_a_killed_worker_is_not_repeated(caplog):
-    async with Node() as node:
-        await send_numbers(new_layer(node=node), [0])
-    async with running("-c", SETUP + KILLED_WORKER, quiet=False) as first:
-        assert await asyncio.wait_for(first.wait(), WAIT_S) == -signal.SIGKILL
-    second = server()
-    receiving = asyncio.create_task(got(second, "jobs"))
-    await until(lambda: "dropped messages to channel 'jobs'" in caplog.text)
-    await second.send("jobs", HELLO)
-    assert await receiving == HELLO

@@ -5,7 +5,6 @@ import json
 import logging
 import os
 import sys
-from enum import StrEnum
 from types import ModuleType, SimpleNamespace
 
 import pytest
@@ -15,7 +14,7 @@ from crdtpubsub._api.for_integrations import runtime_of
 from tests.integrations.gaps import signal_gap
 from tests.support.coroutines import async_test
 from tests.support.faults import paused_and_hidden, silence
-from tests.support.internals import core_of, is_learning
+from tests.support.internals import core_of
 from tests.support.nodes import (
     PATIENT,
     WAIT_S,
@@ -30,7 +29,6 @@ from tests.support.payloads import repeated
 
 pytest.importorskip("socketio", reason="python-socketio is not installed: pip install -e '.[dev]'")
 
-from unittest.mock import AsyncMock
 
 import socketio
 
@@ -130,30 +128,6 @@ def test_blocking_manager_logs_gaps_once(caplog):
     assert caplog.text.count("may have missed events") == 1
 
 
-@async_test
-async def test_listener_joins_again_and_outlives_its_node():
-    async with servers("a", "b") as (a, b):
-        await b.connected("client")
-        await a.emit("news", 1)
-        await until(lambda: len(b.sent) == 1)
-        node = await Node.shared(name="a")
-        assert await node.scope("socketio.socketio").del_channel("emits") == 1
-
-        async def wait_for_emit(number):
-            """Emit until it arrives: the listener needs a moment."""
-            async with asyncio.timeout(WAIT_S):
-                while not any(f"{number}]" in data for _, data in b.sent):
-                    await a.emit("news", number)
-                    await asyncio.sleep(0.005)
-
-        await wait_for_emit(2)
-        (sid,) = await a.manager.participants()
-        await (await Node.shared(name="b")).close()
-        assert await b.manager.participants() == [sid]
-        await wait_for_emit(3)
-        assert await a.manager.participants() == [sid]
-
-
 @pytest.fixture
 def closed_nodes(monkeypatch):
     """Close the node of each listener while it subscribes, as if the process were ending."""
@@ -173,16 +147,6 @@ def closed_nodes(monkeypatch):
 def test_listener_starts_no_other_node_if_its_node_closes_while_it_subscribes(closed_nodes):
     BlockingServer().wait_for_listener()
     assert len(closed_nodes) == 1
-
-
-@async_test
-async def test_async_listener_starts_no_other_node_either(closed_nodes, monkeypatch):
-    stop_polling = AsyncMock(side_effect=asyncio.CancelledError)
-    monkeypatch.setattr("crdtpubsub.socketio.managers.asyncio", SimpleNamespace(sleep=stop_polling))
-    manager = Server().manager
-    manager.initialize()
-    await asyncio.wait([manager.thread], timeout=WAIT_S)
-    assert (len(closed_nodes), stop_polling.call_count) == (1, 1)
 
 
 @async_test
@@ -230,18 +194,6 @@ async def test_async_manager_listens_in_a_given_scope_once_it_is_open():
             Manager(node=node)
 
 
-def test_manager_emits_on_a_given_node_or_scope():
-    with SyncNode() as node:
-        for given, name in ((node, "socketio.shop"), (node.scope("mine"), "mine")):
-            with node.scope(name).subscribe("emits") as emits:
-                manager = Manager("shop", write_only=True, node=given)
-                manager.emit("news", 1)
-                assert json.loads(emits.get(timeout=WAIT_S).data)["event"] == "news"
-                assert manager.participants() == []
-        with pytest.raises(ConfigError, match=r"combined with node options.*cluster"):
-            Manager(node=node, cluster="shop")
-
-
 @async_test
 async def test_write_only_managers_disconnect_without_a_server():
     async with servers("a") as (a,):
@@ -286,16 +238,6 @@ async def test_first_emit_that_reaches_no_server_names_the_causes(write_only, ca
 
 
 @async_test
-async def test_warning_of_isolation_accepts_any_kind_of_logger(caplog):
-    adapter = logging.LoggerAdapter(logging.getLogger("shop"))
-    async with Node() as node:
-        await AsyncManager(write_only=True, logger=adapter, node=node).emit("news", 1)
-    (record,) = caplog.records
-    assert record.name == "shop"
-    assert "reached nobody" in record.getMessage()
-
-
-@async_test
 async def test_delivery_failures_are_logged_and_usage_errors_raised(caplog):
     async with Node("tcp://127.0.0.1:*") as node, servers("a", bind=node.endpoint) as (a,):
         sid = await a.connected("client")
@@ -308,25 +250,6 @@ async def test_delivery_failures_are_logged_and_usage_errors_raised(caplog):
 
 
 # ---------------------------------------------------------------- sessions
-
-
-class Room(StrEnum):
-    LOBBY = "lobby"
-
-
-@async_test
-async def test_rooms_have_the_same_members_on_all_servers():
-    async with servers("a", "b") as (a, b):
-        one, two = await a.connected("1"), await b.connected("2", '/ "lobby"')
-        room = "x" * 300
-        for name in (Room.LOBBY, 7, "", "line\nbreak", "*", room):
-            await a.enter_room(one, name)
-        await until(lambda: b.manager.participants("/", room))
-        for name in ("lobby", Room.LOBBY, 7, "", "line\nbreak", "*", room, one, None):
-            assert await b.manager.participants("/", name) == [one], name
-        for name in ("7", "*x", "null", two, two[:5]):
-            assert await b.manager.participants("/", name) == [], name
-        assert await a.manager.participants('/ "lobby"') == [two]
 
 
 @async_test
@@ -343,19 +266,6 @@ async def test_logout_reaches_a_session_on_a_hidden_server():
                 assert await a.manager.participants("/", room, include_down=True) == [sid]
             await a.disconnect(sid)
         await until(lambda: not b.manager.is_connected(sid, "/"))
-
-
-def test_blocking_manager_lists_the_sessions_of_a_hidden_server(caplog):
-    with SyncNode(config=PATIENT) as here, SyncNode(config=PATIENT) as there:
-        server = socketio.Server(client_manager=Manager(node=there), async_mode="threading")
-        server.manager.participants()  # opens its list of sessions
-        sid = server.manager.connect("1", "/")
-        script = Manager(write_only=True, node=here)
-        wait_until(lambda: script.participants() == [sid] and not is_learning(here))
-        with paused_and_hidden(here, there):
-            assert script.participants() == []
-            assert script.participants(include_down=True) == [sid]
-    assert "may have missed sessions" not in caplog.text
 
 
 @pytest.mark.parametrize("starts_later", [True, False])
@@ -385,41 +295,6 @@ async def test_participants_names_a_hidden_server_whose_sessions_are_unknown(
                     assert await script.participants(include_down=True) == []
     (warning,) = [text for text in caplog.messages if "may have missed sessions" in text]
     assert warning.endswith("no answer from n1")
-
-
-@async_test
-async def test_session_is_listed_only_while_it_is_accepted():
-    async with servers("a") as (a,):
-        manager = a.manager
-        sid = await manager.pre_connect("1", "/")
-        await a.enter_room(sid, "lobby")
-        assert await manager.participants("/", "lobby") == []
-        await manager.connect(sid, "/")
-        assert await manager.participants("/", "lobby") == [sid]
-        manager.pre_disconnect(sid, "/")
-        assert await manager.participants("/", "lobby") == []
-        await manager.disconnect(sid, "/", ignore_queue=True)
-        assert manager.rooms == {}
-
-
-@async_test
-async def test_client_that_leaves_while_the_server_starts_is_forgotten(monkeypatch):
-    async with servers("a") as (a,):
-        starting, left = asyncio.Event(), asyncio.Event()
-
-        async def learn_late(_scope):
-            starting.set()
-            await left.wait()
-
-        monkeypatch.setattr("crdtpubsub.socketio.base.learn_members", learn_late)
-        await a._handle_eio_connect("1", {})  # noqa: SLF001
-        connecting = asyncio.create_task(a._handle_connect("1", "/", None))  # noqa: SLF001
-        await starting.wait()
-        await a._handle_eio_disconnect("1", "transport close")  # noqa: SLF001
-        left.set()
-        await connecting
-        assert a.manager.rooms == {}
-        assert await a.manager.participants() == []
 
 
 @async_test

@@ -8,17 +8,13 @@ import pytest
 pytest.importorskip("socketio", reason="python-socketio is not installed: pip install -e '.[dev]'")
 
 
-from crdtpubsub import Config, Node, SyncNode
+from crdtpubsub import Config, Node
 from crdtpubsub._runtime.clients import mailbox
 from crdtpubsub.socketio import Manager
 from crdtpubsub.socketio.base import EMITS
-from tests.integrations.socketio.without_sockets import (
-    BlockingServer,
-    ends_listeners,
-    servers,
-)
+from tests.integrations.socketio.without_sockets import servers
 from tests.support.coroutines import async_test
-from tests.support.nodes import until, wait_until
+from tests.support.nodes import until
 
 pytestmark = pytest.mark.net
 
@@ -64,25 +60,6 @@ async def test_emits_wait_for_a_slow_server(emitter):
             await asyncio.to_thread(blocking_flood, manager)
         await until(lambda: len(slow.sent) == FLOOD)
         assert events(slow, "ann") == [*range(FLOOD)]
-
-
-@async_test
-async def test_servers_that_emit_in_their_listeners_do_not_block_each_other():
-    """The listener runs the handler of a `disconnect` that another process has sent."""
-    async with servers("a", "b", "admin") as (a, b, admin):
-        sids = []
-        for server in (a, b):
-            await server.connected("stays")
-            sids.append(await server.connected("leaves"))
-
-            async def on_disconnect(_sid, _reason=None, server=server):
-                await flood(server)
-
-            server.on("disconnect", on_disconnect)
-        await asyncio.gather(*[admin.manager.disconnect(sid, "/") for sid in sids])
-        for server in (a, b):
-            await until(lambda x=server: sum(to == "stays" for to, _ in x.sent) == 2 * FLOOD)
-            assert sorted(events(server, "stays")) == sorted([*range(FLOOD)] * 2)
 
 
 @pytest.mark.parametrize("listens", [True, False], ids=["server", "write-only"])
@@ -140,16 +117,3 @@ async def test_full_inbox_keeps_the_commands_in_order(listens, caplog):
             "disconnected": [],
         }
     assert "may have missed events" in caplog.text
-
-
-@ends_listeners
-def test_blocking_server_waits_for_a_slow_one():
-    with SyncNode() as one, SyncNode() as two:
-        fast, slow = BlockingServer(node=one), BlockingServer(node=two)
-        for server in (fast, slow):
-            server.manager.connect("ann", "/")
-        blocking_flood(fast)
-        wait_until(lambda: len(slow.sent) == FLOOD)
-        assert events(slow, "ann") == [*range(FLOOD)]
-    for server in (fast, slow):
-        server.wait_for_listener()

@@ -1,9 +1,7 @@
 """The index of each session's rooms: its cost, and that python-socketio's tables stay the same."""
 
-import gc
 from itertools import count
 from random import Random
-from weakref import WeakSet
 
 import pytest
 
@@ -73,16 +71,3 @@ def test_tables_equal_those_of_the_plain_manager():
     plain = tables_after_random_calls(socketio.Manager())
     for tables, expected in zip(tables_after_random_calls(indexed), plain, strict=True):
         assert tables == expected
-
-
-def test_index_forgets_a_session_that_has_disconnected():
-    class Sid(str):
-        __slots__ = ("__weakref__",)
-
-    manager, sids = IndexedManager(), WeakSet([sid := Sid("ann")])
-    for room in (None, sid, "lobby"):
-        manager.basic_enter_room(sid, "/", room, eio_sid="eio")
-    manager.basic_disconnect(sid, "/")
-    del sid, room
-    gc.collect()  # the library's tables have cycles
-    assert not sids

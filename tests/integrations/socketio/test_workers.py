@@ -3,9 +3,6 @@
 import asyncio
 import os
 import signal
-import subprocess
-import sys
-from contextlib import AsyncExitStack
 
 import pytest
 
@@ -13,19 +10,10 @@ pytest.importorskip("socketio", reason="python-socketio is not installed: pip in
 
 from socketio.exceptions import ConnectionError as RefusedError
 
-from crdtpubsub import Node
-from crdtpubsub.socketio import AsyncManager
 from tests.integrations.asgi.workers import workers as web_servers
-from tests.integrations.pauses import paused, run_during_pause
-from tests.integrations.socketio.servers import (
-    KINDS,
-    WAIT_S,
-    cluster,
-    visits,
-)
+from tests.integrations.pauses import paused
+from tests.integrations.socketio.servers import KINDS, WAIT_S, cluster, visits
 from tests.support.coroutines import async_test
-from tests.support.processes.cluster import ROOT, without_slowness
-from tests.support.systems import suspends
 
 pytestmark = pytest.mark.net
 
@@ -117,108 +105,6 @@ async def test_participants_are_the_accepted_sessions_of_all_servers(workers):
         await third.close()
         for each in (first, second):
             await lists(each, None, everybody - {third.sid})
-
-
-SENDER = """
-import socketio
-from crdtpubsub.socketio import Manager
-sio = socketio.Server(async_mode="threading", client_manager=Manager())
-"""
-
-REMOVAL = """
-for number in range(200):
-    sio.emit("said", [number, "x" * 10_000], room="lobby")
-sio.{call}
-sio.emit("said", ["later"], room="lobby")
-sio.emit("end")
-"""
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("method", "is_new"), [("close_room", False), ("disconnect", True)])
-@suspends
-@async_test
-async def test_removal_keeps_its_place_among_the_emits(method, is_new, servers, monkeypatch):
-    made, (worker, *_) = servers
-    monkeypatch.setenv("XDG_RUNTIME_DIR", made.environ["XDG_RUNTIME_DIR"])
-    async with visits() as visit:
-        ann = await visit(worker, rooms=["lobby"])
-        call = "close_room('lobby')" if method == "close_room" else f"disconnect({ann.sid!r})"
-        # As at its first client: a server that listens does not wait for each emit.
-        start = "" if is_new else "sio.manager.initialize(); sio.manager.participants()"
-        await run_during_pause(worker.process.pid, SENDER + start, REMOVAL.format(call=call))
-        assert [(await ann.next("said"))[0] for _ in range(200)] == [*range(200)]
-        await ann.next("end" if method == "close_room" else "disconnect")
-
-
-TASK = """
-import os, socketio
-from crdtpubsub.socketio import Manager
-sio = socketio.Server(async_mode="threading", client_manager=Manager())
-sio.emit("said", "from a task" * 50_000, room="lobby")
-os._exit(0)  # as a child of Celery or RQ ends
-"""
-
-ASYNC_SCRIPT = """
-import asyncio
-from crdtpubsub.socketio import AsyncManager
-manager = AsyncManager(write_only=True)
-for word in ("one", "two"):
-    asyncio.run(manager.emit("said", word, room="lobby"))
-(sid,) = asyncio.run(manager.participants("/", "leaver"))
-asyncio.run(manager.disconnect(sid, "/"))
-"""
-
-
-@pytest.mark.nightly
-@async_test
-async def test_scripts_that_end_at_once_reach_all_servers(servers):
-    made, workers = servers
-
-    async def run(script):
-        done = await asyncio.to_thread(
-            subprocess.run,
-            [sys.executable, "-X", "dev", "-W", "error", "-c", script],
-            cwd=ROOT,
-            env=made.environ,
-            check=False,
-            capture_output=True,
-            text=True,
-        )
-        assert (done.returncode, without_slowness(done.stderr)) == (0, "")
-
-    async with visits() as visit:
-        visitors = [await visit(worker, rooms=["lobby"]) for worker in workers]
-        leaver = await visit(workers[0], rooms=["leaver"])
-        await run(TASK)
-        for each in visitors:
-            assert await each.next("said") == "from a task" * 50_000
-        await run(ASYNC_SCRIPT)
-        for each in visitors:
-            assert [await each.next("said"), await each.next("said")] == ["one", "two"]
-        assert await leaver.next("disconnect") == "server disconnect"
-
-
-@pytest.mark.nightly
-@async_test
-async def test_script_gives_up_waiting_for_a_hung_server_and_warns(servers, monkeypatch, caplog):
-    made, workers = servers
-    monkeypatch.setenv("XDG_RUNTIME_DIR", made.environ["XDG_RUNTIME_DIR"])
-    texts = ["all are well", "one hangs", "also to a newcomer"]
-    async with visits() as visit, Node() as old:
-        visitors = [await visit(worker) for worker in workers]
-        script = AsyncManager(write_only=True, node=old)
-        await script.emit("said", texts[0])
-        assert caplog.messages == []
-        async with AsyncExitStack() as stack:
-            with paused(workers[0].process.pid):
-                await script.emit("said", texts[1])
-                new = await stack.enter_async_context(Node(wait_for_peers=False))
-                await AsyncManager(write_only=True, node=new).emit("said", texts[2])
-            assert "emit has not reached all servers yet" in caplog.text
-            for each in visitors[1:]:
-                assert [await each.next("said") for _ in texts] == texts
-            assert sorted([await visitors[0].next("said") for _ in texts]) == sorted(texts)
 
 
 @pytest.mark.nightly

@@ -1,7 +1,5 @@
 """Socket.IO servers in the test's own process."""
 
-import threading
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from typing import Any
@@ -40,7 +38,7 @@ class Server(socketio.AsyncServer):
 
 
 class BlockingServer(socketio.Server):
-    """The same for threads. It listens at once, and is slow to send the events of others."""
+    """The same for threads. It listens at once."""
 
     def __init__(self, **options: Any) -> None:
         super().__init__(client_manager=Manager(**options), async_mode="threading")
@@ -49,8 +47,6 @@ class BlockingServer(socketio.Server):
         self.manager.initialize()
 
     def _send_eio_packet(self, eio_sid: str, eio_pkt: Any) -> None:
-        if threading.current_thread() is self.manager.thread:
-            time.sleep(0.002)  # the work
         self.sent.append((eio_sid, eio_pkt.data))
 
     def sleep(self, seconds: float = 0) -> None:
