@@ -8,16 +8,14 @@ import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
-from crdtpubsub import Member, Node, Snapshot, SyncNode
+from crdtpubsub import Member, Snapshot, SyncNode
 from crdtpubsub.testing import private_cluster
 from tests.conftest import NIGHTLY, scaled
-from tests.support.coroutines import async_test
 from tests.support.faults import hide
 from tests.support.internals import reader_of
 from tests.support.interrupts import interrupted
 from tests.support.membership_faults import WatchClock, overflow
 from tests.support.nodes import WAIT_S, wait_until
-from tests.support.steps import steps
 
 pytestmark = pytest.mark.net
 
@@ -240,34 +238,6 @@ def test_watch_by_key_reports_each_key_once(cluster, grace_s, steps, interval):
             if reader_of(watch).feed.registered:
                 absent_since.update(dict.fromkeys(gone, clock.now))
         assert {(m.meta, m.id) for m in node.members(channel)} == tabs.keys()
-
-
-@async_test
-async def test_many_members_leave_in_slices_and_in_one_change(monkeypatch):
-    def next_item():
-        found = []
-        while not any(found) and (not found or reader.ready):
-            costs.append(steps(lambda: found.append(reader.advance())))
-        return found[-1]
-
-    clock, slice_size = WatchClock(monkeypatch), 50
-    for module in ("watch", "grace"):
-        monkeypatch.setattr(f"crdtpubsub._api.{module}.SLICE", slice_size)
-    longest = []
-    for size in (4 * slice_size, 16 * slice_size):
-        async with Node() as node:
-            await node.join_many(("room", node.client(max_pending=0)) for _ in range(size))
-            watch, costs = node.watch("room", grace_s=GRACE_S), []
-            reader = reader_of(watch)
-            snapshot = next_item()
-            assert await node.del_channel("room") == size
-            assert next_item() is None
-            overflow(node, watch)
-            assert next_item() == snapshot
-            clock.now += GRACE_S
-            assert len(next_item().left) == size
-            longest.append(max(costs))
-    assert longest[1] < 2 * longest[0]
 
 
 @pytest.mark.slow

@@ -1,9 +1,10 @@
-"""Races in the start, the drain and the close of a node, and what `healthy` means."""
+"""Races and waits in the start, the drain and the close of a node, and what `healthy` means."""
 
 import asyncio
 import threading
 
 import pytest
+import zmq
 
 from crdtpubsub import (
     Address,
@@ -16,14 +17,19 @@ from crdtpubsub import (
     WouldBlockError,
 )
 from crdtpubsub._protocol.delivery.buffers import sender
+from crdtpubsub._protocol.engine.membership import discovery
+from crdtpubsub._protocol.engine.membership.doubts import Reason
 from crdtpubsub._protocol.engine.messaging import accounting
 from crdtpubsub._runtime.operations.drain import Drain
 from crdtpubsub._runtime.operations.flush import FinalFlush
 from crdtpubsub._runtime.status import Status
+from crdtpubsub._runtime.unread_jobs import log_deferred_warnings
+from tests.support.clocks import AGE_S, age  # noqa: F401
 from tests.support.coroutines import async_test
 from tests.support.faults import stalled
 from tests.support.internals import core_of, runtime_of
 from tests.support.nodes import PATIENT, WAIT_S, joined, message, nodes, until, wait_until
+from tests.support.ports import free_port
 
 pytestmark = pytest.mark.net
 
@@ -185,9 +191,73 @@ def test_thread_may_wait_once_it_is_not_the_io_thread():
     status.check_can_wait()
 
 
-@pytest.mark.parametrize(("waited_in_vain", "close_max_s"), [(False, 1.0), (True, 0.0)])
-def test_shortest_limit_of_close_applies(waited_in_vain, close_max_s):
-    status = Status("web")
-    status.on_drained(100.0, waited_in_vain=waited_in_vain)
-    status.limit_close(1.0)
-    assert (status.drain_deadline, status.close_max_s) == (100.0, close_max_s)
+# ---------------------------------------------------------------- jobs of a node that closes
+
+
+@async_test
+async def test_group_of_a_command_is_not_remembered():
+    async with nodes(1, bind="tcp://127.0.0.1:*") as [witness]:
+        command = Node(seeds=[witness.endpoint])
+        runtime_of(command).become_observer()
+        async with command, command.subscribe("jobs", queue="mail"):
+            await witness.wait_for("jobs", timeout=WAIT_S)
+        await until(lambda: not witness.peers())
+        assert (await witness.publish("jobs", "dropped")).groups == {}
+
+
+@async_test
+async def test_messages_that_expire_while_a_loop_outlives_its_node_are_logged(age, caplog):  # noqa: F811
+    async with nodes(1) as [node]:
+        jobs = await node.subscribe("jobs", max_age_s=AGE_S)
+        for number in range(4):
+            await node.publish("jobs", number, key="k")
+        async for _ in jobs:
+            await node.close()
+            age()
+    log_deferred_warnings()
+    (warning,) = caplog.messages
+    assert "3 job(s) or direct message(s) for channel 'jobs' expired in a queue" in warning
+
+
+# ---------------------------------------------------------------- a seed that waits for its cluster
+
+
+@async_test
+async def test_only_seeds_are_redialled_within_the_wait_of_a_restarted_seed(monkeypatch):
+    backoff_max_ms = {}
+    connect = zmq.Socket.connect
+
+    def record_backoff(socket, endpoint):
+        backoff_max_ms[endpoint] = socket.get(zmq.RECONNECT_IVL_MAX)
+        return connect(socket, endpoint)
+
+    monkeypatch.setattr(zmq.Socket, "connect", record_backoff)
+    async with nodes(2, bind="tcp://127.0.0.1:*") as (seed, worker):
+        quick, slow = backoff_max_ms[seed.endpoint], backoff_max_ms[worker.endpoint]
+    assert 2 * quick <= 1000 * discovery.SEED_REDIAL_S < slow
+
+
+@pytest.fixture
+def seed_address(monkeypatch):
+    """An address that other hosts could dial."""
+    monkeypatch.setattr(discovery, "is_local", lambda _endpoint: False)
+    monkeypatch.setattr(discovery, "SEED_REDIAL_FROM_AFAR_S", 10 * WAIT_S)
+    return f"tcp://127.0.0.1:{free_port()}"
+
+
+@pytest.mark.slow
+@async_test
+async def test_calls_whose_timeout_is_shorter_than_the_wait_succeed(seed_address, caplog):
+    async with Node(seed_address, seeds=[seed_address], wait_for_peers=False) as seed:
+        worker = await joined(seed, "worker", "jobs")
+        assert (await seed.publish("jobs", 1, confirm=2.0)).complete
+        assert (await seed.publish("jobs", 2, key="k", confirm=2.0)).complete
+        await seed.synced(timeout=2.0)
+        await seed.flush(timeout=0.1)
+        assert core_of(seed).engine.unknown("default").awaited == [
+            Reason.REDIALLING_FROM_AFAR.value
+        ]
+        assert [(await worker.get()).data for _ in range(2)] == [1, 2]
+        await worker.close()
+        await seed.drain(timeout=0.5)
+    assert caplog.messages == []

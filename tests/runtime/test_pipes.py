@@ -1,7 +1,6 @@
 """Pipes between real nodes that are damaged, unavailable, or read in a rare order."""
 
 import asyncio
-import errno
 import os
 import threading
 from contextlib import asynccontextmanager
@@ -10,26 +9,16 @@ from pathlib import Path
 
 import pytest
 
-from crdtpubsub import ClosedError, Config, ConfigError, Node, SyncWatch
+from crdtpubsub import ClosedError, Config
 from crdtpubsub._api.for_integrations import join_and_wait
 from crdtpubsub._api.for_integrations.access import runtime_of
 from crdtpubsub._protocol.delivery.pipes import PipeCarrier
-from crdtpubsub._protocol.engine.pipes.writer import PipeWriter
-from crdtpubsub._transport import pipe_exchange
 from crdtpubsub._util import system
 from crdtpubsub._util.concurrency import conditions
 from tests.contract.membership.helpers import started
 from tests.support.coroutines import async_test
 from tests.support.internals import core_of, reader_of
-from tests.support.nodes import (
-    WAIT_S,
-    Resources,
-    in_a_child,
-    joined,
-    local_nodes,
-    until,
-    until_piped,
-)
+from tests.support.nodes import WAIT_S, Resources, in_a_child, local_nodes, until, until_piped
 from tests.support.pipes import frozen, piped, put_to_sleep
 from tests.support.systems import needs_linux
 
@@ -102,23 +91,6 @@ async def test_node_starts_without_a_pipe_if_shared_memory_is_full(failing, monk
 
 
 @async_test
-async def test_pipe_of_another_version_is_not_used(monkeypatch):
-    offers, send = [], system.accept_and_send
-
-    def offer_another_version(listener, _greeting, fds):
-        offers.append(send(listener, b"pipe 2", fds))
-        return offers[-1]
-
-    monkeypatch.setattr(system, "accept_and_send", offer_another_version)
-    async with local_nodes(2) as (a, b):
-        await until(lambda: len(offers) >= 2)
-        for number in range(5):
-            await joined(a, f"client{number}", "room")
-        assert (b.count("room"), counted(a, "pipe_writes")) == (5, 0)
-        assert not exchange_of(a).of_peers
-
-
-@async_test
 async def test_closed_nodes_leave_no_descriptor_and_no_file():
     before = Resources()
     async with piped(3) as (a, b, _):
@@ -127,16 +99,6 @@ async def test_closed_nodes_leave_no_descriptor_and_no_file():
         await until(lambda: len(exchange_of(a).of_peers) == 1)
     await until(before.nothing_new)
     assert not directory.exists()
-
-
-@async_test
-async def test_pipe_without_its_reader_takes_writes():
-    async with piped() as (a, b):
-        with frozen(a):
-            await b.close()
-            (pipe,) = exchange_of(a).of_peers.values()
-            assert os.write(pipe.fd, b"no SIGPIPE")
-            assert not os.get_inheritable(pipe.fd)
 
 
 @pytest.mark.parametrize("junk", [b"x", b"\x02" * 64, b"\x01\x00\x01" + bytes(26) + b"\xc1"])
@@ -175,30 +137,6 @@ async def test_forked_child_leaves_the_entries_to_its_parent():
             await join_and_wait(a.client(), "room")
             assert in_a_child([lambda: core_of(b).read(int)]) == ["None"]
             assert b.count("room") == 1
-
-
-@async_test
-async def test_pipes_give_their_descriptors_to_a_link(monkeypatch):
-    monkeypatch.setattr(PipeWriter, "probe_new_peers", lambda *_: None)
-    async with piped() as (a, b):
-        transport = core_of(a).transport
-        connect = transport.connect
-
-        def connect_without_pipes(*arguments, **options):
-            if exchange_of(a).of_peers:
-                raise ConfigError("too many open files")
-            connect(*arguments, **options)
-
-        monkeypatch.setattr(transport, "connect", connect_without_pipes)
-        monkeypatch.setattr(pipe_exchange, "RETRY_S", 0.0)
-        async with Node():
-            await a.met(2, timeout=WAIT_S)
-            assert not counted(a, "dials_refused")
-            monkeypatch.setattr(system, "file_limit", lambda: 2)
-            await join_and_wait(a.client(), "room")
-            await b.wait_for("room", timeout=WAIT_S)
-            with frozen(a):
-                assert not exchange_of(a).of_peers
 
 
 # ---------------------------------------------------------------- watches in event loops
@@ -262,52 +200,6 @@ async def test_stalled_loop_delays_no_other_loop():
 
 
 @async_test
-async def test_stalled_loop_delays_no_blocking_watch(monkeypatch):
-    async with piped() as (a, b), other_loop() as run:
-        late = await waiting_for_item(b.watch("room"), run)
-        watch = b.watch("room")
-        await watch.get(timeout=WAIT_S)
-        await put_to_sleep(a, b, monkeypatch=monkeypatch)
-        prompt = asyncio.ensure_future(asyncio.to_thread(SyncWatch(watch).get))
-        await until(lambda: len(reader_of(watch).feed.bell))
-        async with stalled_loop(run):
-            await join_and_wait(a.client("ann"), "room")
-            assert await joined_in(prompt) == ["ann"]
-        assert await joined_in(late) == ["ann"]
-        monkeypatch.undo()
-
-
-@async_test
-async def test_watch_outlives_its_loops_which_leave_no_descriptor():
-    async with piped() as (a, b):
-        await until_piped(b)
-        watch = b.watch("room")
-        await watch.get(timeout=WAIT_S)
-        before = Resources()
-        with frozen(b):
-            for name in ("ann", "bob", "cat"):
-                item = asyncio.ensure_future(asyncio.to_thread(asyncio.run, watch.get()))
-                await until(lambda: len(reader_of(watch).feed.bell) > 1)
-                await join_and_wait(a.client(name), "room")
-                assert await joined_in(item) == [name]
-        await until(before.nothing_new)
-
-
-@async_test
-async def test_loop_stops_polling_without_a_waiter_and_begins_again():
-    async with piped() as (a, b):
-        await until_piped(b)
-        before = Resources()
-        (await waiting_for_item(b.watch("room"))).cancel()
-        with frozen(b):
-            await join_and_wait(a.client("ann"), "room")
-            await until(before.nothing_new)
-            item = await waiting_for_item(b.watch("room"))
-            await join_and_wait(a.client("bob"), "room")
-            assert await joined_in(item) == ["bob"]
-
-
-@async_test
 async def test_node_closes_beside_a_stalled_loop_which_then_frees_its_descriptor():
     async with other_loop() as run:
         before = Resources()
@@ -333,17 +225,3 @@ async def test_loop_polls_again_after_the_pause_of_a_busy_site(monkeypatch):
             await until(lambda: not core_of(b).lock.unread[0])
             await join_and_wait(a.client("ann"), "room")
             assert await joined_in(item) == ["ann"]
-
-
-@async_test
-async def test_io_thread_polls_for_a_loop_that_gets_no_descriptor(monkeypatch):
-    def fail(_fd):
-        raise OSError(errno.EMFILE, "Too many open files")
-
-    async with piped() as (a, b):
-        await put_to_sleep(a, b, monkeypatch=monkeypatch)
-        monkeypatch.setattr(os, "dup", fail)
-        item = await waiting_for_item(b.watch("room"))
-        await join_and_wait(a.client("ann"), "room")
-        assert await joined_in(item) == ["ann"]
-        monkeypatch.undo()

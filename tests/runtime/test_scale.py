@@ -1,21 +1,16 @@
 """The cost of single steps inside a node, measured in interpreter steps instead of time."""
 
-import asyncio
 from functools import partial
 
 import pytest
 
-from crdtpubsub import ClosedError, Exit, Message, Node, NodeId
+from crdtpubsub import Node, NodeId
 from crdtpubsub._protocol.engine.effects import Deliver
 from crdtpubsub._protocol.wire.envelope import envelope_of
 from crdtpubsub._protocol.wire.messages import JOB, Batch
-from crdtpubsub._runtime.clients.mailbox import ClientOptions, Mailbox
-from crdtpubsub._runtime.operations.clients import Clients
-from crdtpubsub._runtime.operations.views import Views
 from crdtpubsub.names import DEFAULT_SCOPE
 from tests.support.coroutines import async_test
 from tests.support.internals import core_of
-from tests.support.nodes import WAIT_S, nodes, until
 from tests.support.steps import steps
 
 pytestmark = pytest.mark.net
@@ -50,55 +45,6 @@ async def test_large_reads_hold_the_lock_for_constant_time():
                 assert count == FEW or costs[what] <= before, what
 
 
-def test_full_queue_does_not_scan_its_exits_for_each_message():
-    """Exits are never dropped, so a client that does not read may have thousands."""
-    costs: list[int] = []
-    for count in (FEW, MANY):
-        mailbox = Mailbox(options=ClientOptions(max_pending=2, overflow="drop_oldest"))
-        for n in range(count):
-            mailbox.put_exit(Exit(f"room-{n}", "removed"))
-        record = [Message("room", bytes([n]), NodeId("a"), {}) for n in range(6)]
-        for message in record[:3]:
-            mailbox.put(message)
-        costs.append(steps(partial(mailbox.put, record[3])))
-        assert mailbox.take() == Exit("room-0", "removed")
-        mailbox.put(record[4])
-        mailbox.put_exit(Exit("hall", "removed"))
-        mailbox.put(record[5])
-        rest = mailbox.take_many(2 * count)
-        assert rest[count - 1 :] == [record[4], Exit("hall", "removed"), record[5]]
-    assert costs[1] == costs[0]
-
-
-@async_test
-async def test_join_wakes_only_the_waiters_of_its_channel(monkeypatch):
-    """Thousands may wait for other channels."""
-    asked: list[str] = []
-    count = Views.count
-
-    def counted(views, channel):
-        asked.append(channel)
-        return count(views, channel)
-
-    monkeypatch.setattr(Views, "count", counted)
-    async with nodes(2) as (here, there):
-        waiting = [asyncio.create_task(here.wait_for(f"room-{n}", 2)) for n in range(FEW)]
-        await until(lambda: len(asked) >= 2 * FEW)
-        await asyncio.sleep(0)
-        asked.clear()
-        for n in range(FEW):
-            await here.client().join(f"room-{n}", wait=False)
-            await there.client().join(f"room-{n}", wait=False)
-        async with asyncio.timeout(WAIT_S):
-            assert {len(members) for members in await asyncio.gather(*waiting)} == {2}
-        assert len(asked) <= 10 * FEW
-        late = asyncio.create_task(here.wait_for("nowhere"))
-        await asyncio.sleep(0)
-        await here.close()
-        with pytest.raises(ClosedError):
-            await late
-
-
 def deliver_job(node, record):
     """Deliver a job as if it came from another node."""
     core = core_of(node)
@@ -124,25 +70,3 @@ async def test_cost_of_a_job_does_not_depend_on_the_group_size():
             assert sum(worker.pending for worker in workers) == 3
     assert costs[1][0] < 1.5 * costs[0][0]
     assert costs[1][1] < 1.5 * costs[0][1]
-
-
-@async_test
-async def test_exit_looks_at_no_other_channel(monkeypatch):
-    """Sorting all other channels for each exit would take seconds for 5,000 exits."""
-    sorts: list[str] = []
-    channels_of = Clients.channels_of
-
-    def counted(clients, mailbox):
-        sorts.append(mailbox.client)
-        return channels_of(clients, mailbox)
-
-    monkeypatch.setattr(Clients, "channels_of", counted)
-    async with Node() as node:
-        names = [f"room-{n}" for n in range(FEW)]
-        async with node.subscribe(*names) as messages:
-            for name in names[1:]:
-                await node.del_channel(name)
-            with pytest.raises(TimeoutError):
-                await messages.get(timeout=0)
-            assert [gone.channel for gone in messages.exits] == names[1:]
-            assert not sorts

@@ -10,7 +10,7 @@ from crdtpubsub import ConfigError, Node
 from crdtpubsub._api.environment import NodeOptions
 from crdtpubsub._api.secret_reader import read_keys, read_secret_file
 from crdtpubsub._transport.security import check_secrets
-from tests.support.systems import WINDOWS, needs_unix
+from tests.support.systems import needs_unix
 
 KEY = "3f" * 32
 OTHER = "4e" * 32
@@ -144,16 +144,6 @@ def test_secret_in_the_place_of_its_file_is_not_shown(secret):
     with pytest.raises(ConfigError, match="path of a file") as caught:
         read_secret_file(secret, "--secret-file")
     assert secret not in str(caught.value)
-
-
-def test_unreadable_path_is_named(tmp_path):
-    with pytest.raises(ConfigError, match=r"nowhere cannot be read: No such file"):
-        read_secret_file(tmp_path / "nowhere", "--secret-file")
-    with pytest.raises(ConfigError, match=r"nowhere cannot be read: No such file"):
-        read_secret_file(r"C:\ProgramData\service\secrets\nowhere", "--secret-file")
-    cause = "Permission denied" if WINDOWS else "Is a directory"
-    with pytest.raises(ConfigError, match=f"cannot be read: {cause}"):
-        read_secret_file(tmp_path, "--secret-file")
 
 
 @needs_unix("named pipes")

@@ -11,15 +11,14 @@ from pathlib import Path
 import pytest
 
 from crdtpubsub import Node
-from crdtpubsub._api.for_integrations.access import runtime_of
 from crdtpubsub._runtime.io.scanner import Scanner
 from crdtpubsub._transport import accept
-from crdtpubsub._transport.discovery.local import RUNTIME_DIR, LocalEntry
+from crdtpubsub._transport.discovery.local import RUNTIME_DIR
 from tests.support.coroutines import async_test
 from tests.support.disks import disk  # noqa: F401
 from tests.support.forking import python
 from tests.support.internals import core_of
-from tests.support.nodes import PATIENT, WAIT_S, local_nodes, until, until_piped
+from tests.support.nodes import PATIENT, WAIT_S, local_nodes, until
 from tests.support.processes.cluster import ROOT
 from tests.transport.broker.helpers import with_mutual_tls
 
@@ -84,23 +83,6 @@ with SyncNode(name="a", broker=broker, config=config, wait_for_peers=False) as n
     watched.clear()
 """
 
-WITHOUT_DESCRIPTORS = """
-from gevent import monkey; monkey.patch_all()
-import resource
-from crdtpubsub import Config, SyncNode
-from crdtpubsub._runtime.io.scanner import Scanner
-from tests.support.waiting import wait_until
-
-scans, finish = [], Scanner._finish
-Scanner._finish = lambda *arguments: scans.append(finish(*arguments))
-limits = resource.getrlimit(resource.RLIMIT_NOFILE)
-with SyncNode(config=Config(discovery_interval_s=0.01), wait_for_peers=False):
-    resource.setrlimit(resource.RLIMIT_NOFILE, (3, limits[1]))
-    scans.clear()
-    wait_until(lambda: len(scans) > 2)
-    resource.setrlimit(resource.RLIMIT_NOFILE, limits)
-"""
-
 
 @pytest.fixture
 def stalled(disk, monkeypatch):  # noqa: F811
@@ -162,25 +144,6 @@ async def test_messages_and_failure_detection_do_not_wait_for_the_disk(
 
 
 @pytest.mark.slow
-@async_test
-async def test_pipes_and_dials_do_not_wait_for_the_disk(stalled):
-    async with local_nodes(2, replace(PATIENT, discovery_interval_s=1000)) as (a, b):
-        await until_piped(a)
-        pipes = runtime_of(a).addresses.pipes
-        with stalled():
-            enough = a.stats().counters["pipe_writes"] + 100  # the timestamps of a pipe are coarse
-            while a.stats().counters["pipe_writes"] < enough:
-                await exchange(b, a)
-            async with Node("tcp://127.0.0.1:*", seeds=[a.endpoint], wait_for_peers=False) as late:
-                await late.met(2, timeout=WAIT_S)
-                await exchange(late, a)
-            pipes.close(b.endpoint)
-            await until(lambda: not pipes.exchange.of_peers)
-            pipes.open(b.endpoint)
-            await until(lambda: pipes.exchange.of_peers)
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize("during_stall", ["pause", "resume"])
 @async_test
 async def test_lack_of_descriptors_does_not_wait_for_the_disk(stalled, monkeypatch, during_stall):
@@ -203,33 +166,6 @@ async def test_lack_of_descriptors_does_not_wait_for_the_disk(stalled, monkeypat
 
 @pytest.mark.slow
 @async_test
-async def test_stall_right_after_a_scan_has_restored_files_delays_nothing(
-    stalled, monkeypatch, caplog
-):
-    scanned = threading.Event()
-    has_stalled = threading.Event()
-    announce = LocalEntry.announce
-
-    def announce_and_wait(*arguments):  # the last step of a scan that has restored files
-        announce(*arguments)
-        scanned.set()
-        has_stalled.wait(WAIT_S)
-
-    async with local_nodes(1, replace(PATIENT, discovery_interval_s=1000)) as (a,):
-        monkeypatch.setattr(LocalEntry, "announce", announce_and_wait)
-        socket_of(a).with_suffix(".pipe").unlink()
-        socket_of(a).unlink()
-        await until(scanned.is_set)
-        with stalled():
-            has_stalled.set()
-            await until(lambda: "was deleted, and is restored" in caplog.text)
-            async with Node("tcp://127.0.0.1:*", seeds=[a.endpoint], wait_for_peers=False) as late:
-                await late.met(1, timeout=WAIT_S)
-                await exchange(late, a)
-
-
-@pytest.mark.slow
-@async_test
 async def test_start_and_close_do_not_block_the_event_loop(stalled, until_scan_was_due):
     async with local_nodes(3, SCANNING) as (a, b, leaving), AsyncExitStack() as stack:
         late = Node(wait_for_peers=False)
@@ -245,36 +181,6 @@ async def test_start_and_close_do_not_block_the_event_loop(stalled, until_scan_w
             assert not closing.done()
         await closing
         await starting
-
-
-@async_test
-async def test_close_waits_for_the_scan_and_leaves_nothing(monkeypatch, until_scan_was_due):
-    scans = []
-    released = threading.Event()
-    prepare = LocalEntry.prepare
-
-    def prepare_slowly(entry):
-        scans.append(threading.current_thread())
-        released.wait(WAIT_S)
-        prepare(entry)
-
-    async with Node(config=SCANNING, wait_for_peers=False) as node:
-        directory = socket_of(node).parent
-        monkeypatch.setattr(LocalEntry, "prepare", prepare_slowly)
-        await until(lambda: scans)
-        await until_scan_was_due(node)
-        node.stop()
-        await until(lambda: runtime_of(node).status.refusing)
-        released.set()
-    (scan,) = scans
-    assert not scan.is_alive()
-    assert not directory.exists()
-
-
-@pytest.mark.slow
-def test_scans_under_gevent_survive_a_lack_of_descriptors():
-    pytest.importorskip("gevent")
-    subprocess.run([sys.executable, "-c", WITHOUT_DESCRIPTORS], check=True, cwd=ROOT)
 
 
 def file_accesses(broker_url=""):

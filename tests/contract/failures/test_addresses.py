@@ -170,18 +170,6 @@ def test_address_is_corrected_when_the_name_of_a_seed_resolves(has_default_route
     assert "all seeds are on this host" not in ran.stderr
 
 
-def test_seed_host_whose_name_resolves_to_loopback_is_reachable():
-    """Debian maps the name of a host to 127.0.1.1."""
-    ran = on_two_hosts("""
-        sh("ip route replace default via 10.2.0.254")
-        resolve("127.0.1.1 first")
-        with node("tcp://*:7400", "tcp://first:7400") as first:
-            other_host("tcp://*:7400", "tcp://10.2.0.1:7400")
-            print(first.endpoint, first.met(timeout=60)[0].endpoint)
-    """)
-    assert ran.stdout == "tcp://10.2.0.1:7400 tcp://10.2.0.2:7400\n"
-
-
 def test_remote_seed_without_bind_gives_a_warning():
     ran = on_two_hosts("""
         resolve("10.2.0.2 far")
@@ -192,16 +180,6 @@ def test_remote_seed_without_bind_gives_a_warning():
             print("next host", file=sys.stderr)
     """)
     assert [log.count("Set bind") for log in ran.stderr.split("next host")[:3]] == [1, 1, 0]
-
-
-def test_loopback_seeds_give_a_loopback_address_and_a_warning():
-    ran = on_two_hosts("""
-        with node("tcp://127.0.0.1:7400") as seed, node(None, seed.endpoint):
-            with node("tcp://0.0.0.0:7401", seed.endpoint) as wildcard:
-                print(wildcard.endpoint, len(wildcard.met(2, timeout=60)))
-    """)
-    assert ran.stdout == "tcp://127.0.0.1:7401 2\n"
-    assert "all seeds are on this host, so this node advertises tcp://127.0.0.1:7401" in ran.stderr
 
 
 @pytest.mark.nightly

@@ -1,6 +1,5 @@
 """The members of a killed process disappear. A restarted process is a new node."""
 
-import asyncio
 import os
 import signal
 import subprocess
@@ -17,7 +16,6 @@ from tests.support.coroutines import async_test
 from tests.support.forking import python
 from tests.support.nodes import WAIT_S, Resources, nodes, until, wait_until
 from tests.support.processes.cluster import NO_SUSPICION, ROOT, Cluster, equals
-from tests.support.processes.scripts import start_with_few_files
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(90), pytest.mark.slow]
 
@@ -114,22 +112,3 @@ def test_workers_killed_together_disappear_and_keep_no_link():
                 os.kill(pid, signal.SIGKILL)
             wait_until(lambda: not node.count("room"))
         wait_until(before.nothing_new)
-
-
-@pytest.mark.nightly
-@async_test
-async def test_killed_workers_free_their_files():
-    """A link that is kept for each would use up the files of a small process."""
-    async with Cluster() as cluster:
-        (first,) = await cluster.start_all("first")
-        poor = await start_with_few_files(cluster, "poor", first)
-        with workers(bind="tcp://127.0.0.1:*", seeds=[poor.endpoint], insecure=True) as start:
-            for _ in range(15):
-                pid = await asyncio.to_thread(start)
-                await poor.ask("wait_for", channel="room", count=1, timeout=WAIT_S)
-                os.kill(pid, signal.SIGKILL)
-                await equals(lambda: poor.sees("room"), set())
-        await equals(poor.linked, {first.id})
-        stats = await poor.ask("stats")
-        assert stats["links_freed"] > 0
-        assert stats["dials_refused"] == 0

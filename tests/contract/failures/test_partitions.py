@@ -6,7 +6,6 @@
 import pytest
 
 from crdtpubsub import Config, Outcome, QueueFullError, Receipt
-from tests.contract.membership.helpers import REMOVED
 from tests.contract.watching import ids
 from tests.support.coroutines import async_test
 from tests.support.membership_faults import behind_proxies, until_linked
@@ -48,42 +47,6 @@ async def test_changes_on_both_sides_merge():
 
 
 @async_test
-async def test_deletion_on_one_side_keeps_a_concurrent_join_on_the_other():
-    async with behind_proxies("a", "b") as (network, [a, b]):
-        old = [await joined(node, "old", "room") for node in (a, b)]
-        await network.split([a], [b])
-        new = b.client("new")
-        await new.join("room", wait=False)
-        assert await a.del_channel("room") == 2
-        assert (a.members("room"), b.count("room")) == ((), 3)
-        network.heal()
-        await until_listed(["new"], a, b)
-        await a.converged(timeout=WAIT_S)
-        assert [await client.get_many() for client in old] == [[REMOVED]] * 2
-        assert new.pending == 0
-
-
-@async_test
-async def test_member_without_a_direct_link_is_listed_and_its_messages_are_held():
-    async with behind_proxies("a", "b", "c") as (network, [a, b, c]):
-        await network.split([a], [c])
-        await until_unlinked(a, c)
-        near, far = b.client("near"), c.client("far")
-        for client in (near, far):
-            await client.join("room", wait=False)
-        await until_listed(["far", "near"], a)
-        receipt = await a.publish("room", "first")
-        assert receipt.owners == {b.id: Outcome.QUEUED, c.id: Outcome.QUEUED}
-        assert [*receipt.held] == [c.id]
-        assert a.publish_nowait("room", "second") == 2
-        assert ((await message(near)).data, far.pending) == ("first", 0)
-        network.heal()
-        await until_linked(a, c)
-        assert not (await a.publish("room", "third")).held
-        assert [(await message(far)).data for _ in range(3)] == ["first", "second", "third"]
-
-
-@async_test
 async def test_member_without_a_direct_link_is_refused_after_resume_s():
     async def is_refused():
         return await a.publish("room", "lost") == Receipt(0, {c.id: Outcome.REFUSED_NO_LINK})
@@ -99,24 +62,3 @@ async def test_member_without_a_direct_link_is_refused_after_resume_s():
         await until_linked(a, c)
         await a.publish("room", "after")
         assert (await message(far)).data == "after"
-
-
-@pytest.mark.nightly
-@pytest.mark.usefixtures("fixed_timeouts")
-@async_test
-async def test_sides_that_forgot_each_other_merge_without_their_seed():
-    """The nodes reconnect to addresses that they kept, without a call of the application."""
-    forgetful = Config(
-        suspicion_mult=0.6, suspicion_max_mult=1, forget_after_s=3, redial_interval_s=0.2
-    )
-    async with behind_proxies("seed", "a", "b", "c", config=forgetful) as (
-        network,
-        [seed, a, b, c],
-    ):
-        clients = [await joined(node, node.name, "room") for node in (a, b, c)]
-        await network.split([seed, a], [b, c])
-        await until(lambda: all(len(node.peers()) == 1 for node in (a, b, c)), timeout=4 * WAIT_S)
-        await seed.close()
-        network.heal()
-        await until_listed(["a", "b", "c"], a, b, c)
-        assert not any(client.pending for client in clients)

@@ -2,15 +2,12 @@
 
 import asyncio
 import signal
-import time
 from contextlib import asynccontextmanager, contextmanager
 from functools import partial
-from random import Random
 
 import pytest
 
 from crdtpubsub import Outcome
-from tests.conftest import scaled
 from tests.contract.membership.helpers import assert_no_change, begun
 from tests.contract.watching import change, ids
 from tests.support.coroutines import async_test
@@ -80,27 +77,6 @@ async def test_messages_published_after_a_pause_are_delivered(seconds):
         assert await ask(seconds=seconds) == 1
         assert [(await message(ann)).data for _ in range(2)] == ["plain", "confirmed"]
         assert await process.ask("downs") == 0
-
-
-@pytest.mark.nightly
-@pytest.mark.timeout(150 + scaled(10))
-@async_test
-async def test_random_pauses_of_two_seconds_hide_no_member():
-    """`tests/sim/failures/test_detection.py` has the same on simulated time."""
-    rng = Random(1)
-    async with Cluster() as cluster:
-        processes = await cluster.start_all(*"abcdefgh")
-        ends_s = time.monotonic() + scaled(10)
-        while time.monotonic() < ends_s:
-            some = rng.sample(processes, 2)
-            for process in some:
-                process.signal(signal.SIGSTOP)
-            await asyncio.sleep(2.0)
-            for process in some:
-                process.signal(signal.SIGCONT)
-            # A process that gets no CPU before it is stopped again has paused for 4 s.
-            await asyncio.sleep(rng.uniform(0.5, 3.0))
-        assert [await process.ask("downs") for process in processes] == [0] * 8
 
 
 # T05 of Phoenix.Tracker

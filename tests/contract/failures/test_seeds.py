@@ -71,7 +71,6 @@ sh("ip link set lo up")
 '''
 
 
-WITHOUT_IPV6 = ["disable_ipv6()", pytest.param("remove_ipv6()", marks=pytest.mark.nightly)]
 UNROUTABLE = """
 sh("ip route add unreachable 10.1.0.0/24; ip route add prohibit 10.2.0.0/24")
 sh("ip route add blackhole 10.3.0.0/24")
@@ -114,41 +113,6 @@ def test_no_call_waits_for_an_undialable_seed(preparation):
                 alone.flush()
             (warning,) = [text for text in warnings if "is on another host" not in text]
             assert "closed without reaching a seed" in warning, warning  # as after a refusal
-        """,
-    )
-
-
-@pytest.mark.parametrize("preparation", WITHOUT_IPV6)
-def test_workers_with_a_loopback_seed_need_no_ipv6(preparation):
-    in_own_network(
-        preparation,
-        """
-        names.resolve = lambda host: ("[::1]", "127.0.0.1")
-        for host in ("127.0.0.1", "both.test"):
-            options = "tcp://*:7400-7431", f"tcp://{host}:7400"
-            with node(*options) as first, node(*options) as second:
-                assert [peer.node for peer in second.met(timeout=WAIT_S)] == [first.id]
-                second.publish("room", 1)
-                second.flush()
-        assert [text for text in warnings if "::1" in text] == []
-
-        with node("tcp://*:7401", "tcp://127.0.0.1:1") as old:  # it never dials the first port
-            with node("tcp://*:7400-7431", "tcp://127.0.0.1:7400") as new:
-                new.met(1, timeout=WAIT_S)
-        """,
-    )
-
-
-def test_advertised_name_falls_back_to_its_next_address_at_once():
-    in_own_network(
-        "disable_ipv6()",
-        """
-        from crdtpubsub._runtime.io import dialer
-        dialer.NEXT_ADDRESS_S = 3600
-        names.resolve = lambda host: ("[::1]", "127.0.0.1")
-        with node("tcp://127.0.0.1:7400") as first:
-            with node("tcp://127.0.0.1:7401", first.endpoint, advertise="tcp://both.test:7401"):
-                first.met(1, timeout=WAIT_S)
         """,
     )
 

@@ -39,16 +39,6 @@ async def begun(watch):
     return watch
 
 
-async def items(watch):
-    """Return all that a watch yields without waiting."""
-    found = []
-    while True:
-        try:
-            found.append(await watch.get(timeout=0))
-        except TimeoutError:
-            return found
-
-
 async def assert_no_change(watch):
     with pytest.raises(TimeoutError):
         await watch.get(timeout=0)

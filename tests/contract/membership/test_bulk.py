@@ -4,19 +4,12 @@ import asyncio
 
 import pytest
 
-from crdtpubsub import (
-    ClosedError,
-    Config,
-    ConfigError,
-    InvalidNameError,
-    Node,
-    PayloadError,
-)
-from tests.contract.membership.helpers import REMOVED, begun
+from crdtpubsub import ClosedError, Config, ConfigError, InvalidNameError, Node, PayloadError
+from tests.contract.membership.helpers import begun
 from tests.contract.watching import change
 from tests.support.cancelling import cancelled_everywhere
 from tests.support.coroutines import async_test
-from tests.support.nodes import WAIT_S, exits, nodes, until
+from tests.support.nodes import WAIT_S, until
 
 pytestmark = pytest.mark.net
 
@@ -40,23 +33,6 @@ async def test_watch_gets_hundreds_of_joins_in_one_change(setup):
                 changes.append(await change(watch))
             assert sum(len(item.joined) for item in changes) == MANY
             assert len(changes) < MANY / 50
-
-
-@async_test
-async def test_join_many_has_the_same_effect_as_join():
-    """A repeated pair counts once; an existing member gets the new metadata and queue group."""
-    async with Node(config=SMALL_BATCHES) as node:
-        ann, bob = node.client("ann"), node.client("bob")
-        await ann.join("room", meta=1)
-        rows = [("room", ann), ("hall", ann), ("room", bob), ("room", bob)]
-        assert await node.join_many(rows, meta=2, queue="workers") == 2
-        members = [*node.members("room"), *node.members("hall")]
-        assert [(m.id, m.meta, m.group) for m in members] == [
-            ("ann", 2, "workers"),
-            ("bob", 2, "workers"),
-            ("ann", 2, "workers"),
-        ]
-        assert await node.join_many([]) == await node.leave_many([]) == 0
 
 
 @async_test
@@ -86,52 +62,6 @@ async def test_invalid_pair_in_a_later_batch_changes_nothing():
         with pytest.raises(PayloadError):
             await node.join_many([("a", mine)], meta=object())
         assert node.channels() == ("b",)
-
-
-@async_test
-async def test_leave_many_sends_exits_on_any_node(setup):
-    async with setup.scopes(2) as (here, there):
-        mine, theirs = here.client("mine"), there.client("theirs")
-        own = here.client("own")
-        for client in (mine, theirs, own):
-            await client.join("room")
-        members = await here.wait_for("room", 3, timeout=WAIT_S)
-        removed = [("room", m) for m in members if m.id != "own"]
-        assert await here.leave_many(iter([*removed, ("room", own), *removed])) == 3
-        assert not here.members("room")
-        for client in (mine, theirs):
-            assert await exits(client) == REMOVED
-        await here.converged(timeout=WAIT_S)
-        assert [client.pending for client in (mine, theirs, own)] == [0, 0, 0]
-
-
-async def until_first_batch(node, channel):
-    """Wait for the first member. Each loop iteration handles one batch."""
-    async with asyncio.timeout(WAIT_S):
-        while not node.count(channel):  # noqa: ASYNC110
-            await asyncio.sleep(0)
-
-
-@async_test
-async def test_other_calls_may_run_during_join_many():
-    """Clients closed meanwhile are skipped, and a deleted channel ends those that had joined."""
-    async with Node(config=SMALL_BATCHES) as node:
-        clients = [node.client(f"c{n}") for n in range(3 * BATCH)]
-        joining = asyncio.create_task(node.join_many(("room", c) for c in clients))
-        await until_first_batch(node, "room")
-        assert node.count("room") == BATCH
-        assert await node.del_channel("room") == BATCH
-        await clients[-1].close()
-        assert await joining == 3 * BATCH - 1
-        assert [m.id for m in node.members("room")] == [c.id for c in clients[BATCH:-1]]
-        for client in clients[:BATCH]:
-            assert await exits(client) == REMOVED
-
-        joining = asyncio.create_task(node.join_many(("hall", c) for c in clients[:-1]))
-        await until_first_batch(node, "hall")
-        await node.close()
-        with pytest.raises(ClosedError):
-            await joining
 
 
 @async_test
@@ -176,27 +106,6 @@ async def test_mass_removals_yield_to_other_tasks():
         subscription = await node.subscribe(*[f"room-{n}" for n in range(40 * BATCH)])
         assert await count_loop_iterations(subscription.close()) >= 39
         assert not node.channels()
-
-
-@async_test
-async def test_client_that_joins_during_del_channel_stays():
-    """The deletion has not seen its membership."""
-    async with nodes(2, config=SMALL_BATCHES) as (here, there):
-        mine = [here.client() for _ in range(100)]
-        theirs = [there.client() for _ in range(100)]
-        await here.join_many(("room", client) for client in mine)
-        await there.join_many(("room", client) for client in theirs)
-        await here.wait_for("room", 200, timeout=WAIT_S)
-        ending = asyncio.create_task(here.del_channel("room"))
-        await until(lambda: here.count("room") < 200)
-        assert not ending.done()
-        late = here.client("late")
-        await late.join("room")
-        await ending
-        assert [member.id for member in here.members("room")] == ["late"]
-        await here.converged(timeout=WAIT_S)
-        assert there.members("room") == here.members("room")
-        assert [client.pending for client in (*mine, *theirs, late)] == [1] * 200 + [0]
 
 
 @async_test

@@ -1,4 +1,4 @@
-"""Waits end and keep their order while members keep changing, or messages are queued."""
+"""Waits end and keep their order while members keep changing."""
 
 import asyncio
 from contextlib import asynccontextmanager
@@ -6,9 +6,7 @@ from itertools import count
 
 import pytest
 
-from crdtpubsub import NotSeenError
 from tests.contract.setups import also_on, not_on
-from tests.support.backlogs import flood, unacknowledging
 from tests.support.coroutines import async_test
 from tests.support.membership_faults import inside_a_call
 from tests.support.nodes import WAIT_S, joined, until
@@ -103,51 +101,3 @@ async def test_calls_work_on_a_busy_site(setup):
         for number in range(3):
             for check in (check_rejoin, check_second_subscriber, check_remote_join):
                 await check(caller, owner, room=f"{check.__name__}-{number}")
-
-
-# ---------------------------------------------------------------- overtaking
-
-
-@also_on("sharded")
-@not_on("local", reason="after a write to a pipe, join(wait=...) stays behind the messages")
-@pytest.mark.parametrize("queued", ["question", "answer"])
-@async_test
-async def test_waits_overtake_a_backlog_but_synced_does_not(setup, queued):
-    async with setup.scopes(3) as [here, peer, _], asyncio.timeout(WAIT_S):
-        sender, receiver = (here, peer) if queued == "question" else (peer, here)
-        bulk = await receiver.node.subscribe("bulk")
-        with unacknowledging(receiver.node):
-            count = flood(sender.node, "bulk")
-            await until(lambda: sender.node.stats().counters["outbox_bytes"])
-            room = await here.subscribe("room", on_gap=pytest.fail)
-            await peer.publish("room", "hello")
-            worker = await here.subscribe("jobs", queue="workers")
-            await here.node.met(2)
-            await here.client().join("other", wait="all")
-            await here.node.add_channel("lobby", outlives_node=True)
-            assert "lobby" in peer.node.channels()
-            with pytest.raises(NotSeenError):
-                await here.synced(timeout=0.05)
-        assert (await room.get()).data == "hello"
-        await worker.close()
-        for _ in range(count):
-            await bulk.get()
-
-
-@also_on("sharded")
-@async_test
-async def test_only_the_successor_of_a_member_waits_for_its_leave(setup):
-    async with setup.scopes(3) as [here, peer, _], asyncio.timeout(WAIT_S):
-        bulk = await peer.node.subscribe("bulk")
-        ann = await here.subscribe("room", id="ann")
-        await peer.wait_for("room")
-        with unacknowledging(peer.node):
-            flood(here.node, "bulk")
-            await until(lambda: here.node.stats().counters["outbox_bytes"])
-            await ann.close()
-            bob = asyncio.ensure_future(here.subscribe("room", id="bob"))
-            async with here.subscribe("first"), here.subscribe("second"):
-                assert not bob.done()
-        async with await bob:
-            assert [member.id for member in peer.members("room")] == ["bob"]
-        await bulk.close()

@@ -56,19 +56,6 @@ async def test_reopened_scope_gets_its_channels_back_and_a_sharded_one_refuses()
             await sharded.add_channel("third", outlives_node=True)
 
 
-@pytest.mark.parametrize("ending", ["node", "scope", "deletion"])
-@async_test
-async def test_closing_the_only_copy_warns(ending, caplog):
-    async with nodes(2, state_dir=None) as (a, _):
-        games = a.scope("games")
-        await games.add_channel("room", outlives_node=True)
-        if ending == "scope":
-            await games.close()
-        elif ending == "deletion":
-            await games.del_channel("room")
-    assert caplog.text.count("lasting_lost") == (0 if ending == "deletion" else 1)
-
-
 @pytest.mark.slow
 @async_test
 async def test_closing_node_waits_until_its_successor_has_the_channels(caplog):

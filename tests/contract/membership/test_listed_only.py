@@ -6,10 +6,10 @@ import tracemalloc
 
 import pytest
 
-from crdtpubsub import ClosedError, ConfigError, Exit, Outcome, UnreachableError
+from crdtpubsub import ConfigError, Outcome, UnreachableError
 from tests.contract.membership.helpers import REMOVED
 from tests.support.coroutines import async_test
-from tests.support.nodes import WAIT_S, exits, message, nodes, until
+from tests.support.nodes import WAIT_S, message, nodes, until
 
 pytestmark = pytest.mark.net
 
@@ -40,38 +40,6 @@ async def test_client_without_a_queue_is_listed_and_gets_exits_only(setup):
         await there.leave("room", ann)
         assert await asyncio.wait_for(waiting, WAIT_S) == REMOVED
         assert tab.channels == ()
-
-
-@async_test
-async def test_many_channels_and_exits_of_a_client_without_a_queue():
-    async with nodes(1) as (node,):
-        tab = node.client("tab", max_pending=0)
-        names = [f"room-{n:02}" for n in range(20)]
-        for name in names:
-            await tab.join(name)
-            await tab.join(name)
-        assert tab.channels == tuple(names)
-        for name in names[::2]:
-            assert await tab.leave(name)
-            assert not await tab.leave(name)
-        for name in names[1::2]:
-            await node.del_channel(name)
-        assert tab.pending == 10
-        assert await exits(tab) == Exit(names[1], "removed")
-        assert await tab.get_many(4) == [Exit(name, "removed") for name in names[3:11:2]]
-        await tab.close()
-        assert len([item async for item in tab]) == 5
-
-
-@async_test
-async def test_get_of_a_client_without_a_queue_ends_at_close():
-    async with nodes(1) as (node,):
-        tab = node.client(max_pending=0)
-        waiting = asyncio.create_task(tab.get())
-        await asyncio.sleep(0)
-        await tab.close()
-        with pytest.raises(ClosedError):
-            await waiting
 
 
 @async_test

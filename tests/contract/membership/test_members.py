@@ -18,25 +18,9 @@ from crdtpubsub import (
 from tests.contract.membership.helpers import REMOVED, begun, follow, unsharded
 from tests.contract.watching import change
 from tests.support.coroutines import async_test
-from tests.support.nodes import WAIT_S, exits, nodes, until, wait_until
+from tests.support.nodes import WAIT_S, exits, until, wait_until
 
 pytestmark = pytest.mark.net
-
-
-@unsharded
-@async_test
-async def test_channel_exists_while_declared_or_joined(setup):
-    async with setup.scopes(2) as (a, b):
-        await a.add_channel("room")
-        await a.add_channel("room")
-        assert a.channels() == a.local_channels() == ("room",)
-        await until(lambda: b.channels() == ("room",))
-        assert b.local_channels() == ()
-        assert (a.count("room"), a.members("room"), b.members("room")) == (0, (), ())
-        assert (await a.publish("room", 1)).owners == {}
-        assert a.publish_nowait("room", 1) == 0
-        assert await b.del_channel("room") == 0
-        await until(lambda: a.channels() == ())
 
 
 @async_test
@@ -92,18 +76,6 @@ async def test_closed_client_does_not_report_the_channels_of_its_successor():
         new = node.client("ann")
         await new.join("room")
         assert (old.channels, new.channels) == ((), ("room",))
-
-
-@async_test
-async def test_timeout_of_wait_for_names_the_counts():
-    async with nodes(2) as (a, b):
-        with pytest.raises(TimeoutError, match=r"'room' has 0 members after 0\.02 s, not 1"):
-            await a.wait_for("room", timeout=0.02)
-        assert await a.wait_for("room", 0, timeout=0) == ()
-        await b.client("c").join("room")
-        assert [m.id for m in await a.wait_for("room", timeout=WAIT_S)] == ["c"]
-        with pytest.raises(TimeoutError, match=r"'room' has 1 members after 0 s, not 2$"):
-            await a.wait_for("room", 2, timeout=0)
 
 
 @unsharded

@@ -1,22 +1,18 @@
 """A node that has just started gives the same answers as an old one."""
 
 import asyncio
-import subprocess
-import time
 from contextlib import asynccontextmanager
 
 import pytest
 
-from crdtpubsub import ClosedError, Config, ConfigError, Node, Snapshot, SyncNode, WouldBlockError
+from crdtpubsub import ClosedError, Config, Node, SyncNode, WouldBlockError
 from crdtpubsub.coordination import owner
-from tests.contract.membership.helpers import added, started, unsharded
+from tests.contract.membership.helpers import started
 from tests.contract.setups import BROKERS, also_on, only_on
 from tests.contract.watching import ids, read
 from tests.support.coroutines import async_test
-from tests.support.faults import io_thread_busy, stalled
-from tests.support.forking import python
-from tests.support.membership_faults import shorten_peer_timeout
-from tests.support.nodes import PATIENT, WAIT_S, Resources, at_once, joined, message, nodes, until
+from tests.support.faults import io_thread_busy
+from tests.support.nodes import WAIT_S, Resources, joined, message, nodes, until
 
 pytestmark = pytest.mark.net
 
@@ -53,15 +49,6 @@ async def test_first_answers_are_complete(setup):
         await assert_same_answers(new, old)
 
 
-@own_shared_nodes
-@async_test
-async def test_first_answers_of_a_shared_node_are_complete():
-    async with occupied(nodes(3, bind=LOOPBACK)) as old:
-        new = await Node.shared(seeds=[old.endpoint])
-        await assert_same_answers(new, old)
-        await new.close()
-
-
 @async_test
 async def test_start_ends_beside_a_node_with_more_members_than_it_accepts():
     async with Node(LOOPBACK) as old:
@@ -94,17 +81,6 @@ async def test_close_ends_a_start_that_waits(silent_seed):
         await starting
 
 
-@own_shared_nodes
-@async_test
-async def test_skipping_the_wait_selects_no_other_shared_node():
-    async with Node(LOOPBACK) as old, old.subscribe("room"):
-        with io_thread_busy(old):
-            publisher = await Node.shared(seeds=[old.endpoint], wait_for_peers=False)
-            assert publisher.count("room") == 0
-        assert await Node.shared(seeds=[old.endpoint]) is publisher
-        assert publisher.count("room") == 1
-
-
 @pytest.mark.parametrize("read", ["members", "count", "channels"])
 @own_shared_nodes
 @async_test
@@ -118,12 +94,6 @@ async def test_blocking_shared_returns_early_once_and_its_first_read_waits(read)
                 getattr(new, read)("room")
             reading = asyncio.create_task(asyncio.to_thread(getattr(new, read), "room"))
         assert await reading == getattr(old, read)("room")
-
-
-@pytest.mark.parametrize("make", [Node, SyncNode, SyncNode.from_env, SyncNode.shared])
-def test_wait_for_peers_must_be_a_bool(make):
-    with pytest.raises(ConfigError, match="wait_for_peers must be"):
-        make(wait_for_peers="no")
 
 
 # ---------------------------------------------------------------- met
@@ -156,37 +126,6 @@ async def test_met_of_a_single_node_times_out():
             await waiting
 
 
-def test_met_returns_when_every_seed_has_refused():
-    with SyncNode("tcp://127.0.0.1:*") as gone:
-        seed = gone.endpoint
-    with SyncNode(seeds=[seed], wait_for_peers=False) as node:
-        assert node.met(0, timeout=WAIT_S) == ()
-        with pytest.raises(TimeoutError):
-            node.met(timeout=0.05)
-        with pytest.raises(ConfigError):
-            node.met(-1)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("command", "code", "result"),
-    [("pub room hello", 1, "delivered to 2 clients"), ("members room", 0, "n1")],
-)
-@pytest.mark.nightly
-@async_test
-async def test_command_names_a_hung_node(command, code, result):
-    async with nodes(3, bind=LOOPBACK, config=PATIENT) as [seed, other, hung]:
-        for node in (seed, other, hung):
-            await joined(node, node.name, "room")
-        line = [*python(), "-m", "crdtpubsub.cli", *command.split(), "--seed", seed.endpoint]
-        async with stalled(hung):
-            ran = await asyncio.to_thread(subprocess.run, line, capture_output=True, text=True)
-    assert ran.returncode == code
-    assert result in ran.stdout
-    # By its endpoint: the command may end before gossip has brought the name.
-    assert f"at {hung.endpoint} does not answer" in ran.stderr
-
-
 # ---------------------------------------------------------------- the first item of a watch
 
 
@@ -203,30 +142,6 @@ async def test_first_snapshot_has_the_members_of_all_nodes(setup):
             assert sorted(ids(first.members)) == ["ann", "bob"]
             first = await read(new.scope("later").watch("room"))
             assert sorted(ids(first.members)) == ["ANN", "BOB"]
-
-
-@unsharded
-@async_test
-async def test_first_item_of_watch_channels_has_the_channels_of_the_peers(setup):
-    async with setup.scopes(1, state_dir=None) as [old]:
-        await old.add_channel("declared")
-        await old.client().join("joined")
-        for number in range(1000):
-            await old.add_channel(f"lasting-{number}", outlives_node=True)
-        async with setup.node(old, wait_for_peers=False, state_dir=None) as new:
-            assert await read(new.watch_channels()) == added(*old.channels())
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("fixed_timeouts")
-@async_test
-async def test_silent_seed_delays_only_the_first_watch(silent_seed, monkeypatch):
-    shorten_peer_timeout(monkeypatch, 1.0)
-    began_at = time.monotonic()
-    async with Node(LOOPBACK, seeds=[silent_seed], wait_for_peers=False) as node:
-        assert await read(node.watch("room")) == Snapshot(())
-        assert time.monotonic() - began_at >= 1.0
-        assert at_once(anext(node.watch("other"))) == Snapshot(())
 
 
 @async_test

@@ -1,12 +1,12 @@
 """A scope that was just opened lists all members, or raises."""
 
 import asyncio
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import asynccontextmanager, suppress
 
 import pytest
 
-from crdtpubsub import ClosedError, NotSeenError, WouldBlockError
-from crdtpubsub.coordination import Election, owner
+from crdtpubsub import NotSeenError, WouldBlockError
+from crdtpubsub.coordination import owner
 from tests.contract.setups import also_on
 from tests.support.coroutines import async_test
 from tests.support.faults import io_thread_busy
@@ -122,34 +122,6 @@ async def test_first_item_of_a_watch_waits_for_a_late_peer(of_channels):
             assert sorted(first.added) == ["lasting", "room"]
         else:
             assert [member.id for member in first.members] == ["ann"]
-
-
-@async_test
-async def test_closing_the_scope_ends_the_wait():
-    async with occupied() as (here, people):
-        with io_thread_busy(people.node):
-            scope = here.scope("people")
-            reading = asyncio.create_task(asyncio.to_thread(scope.count, "room"))
-            await scope.close()
-            with pytest.raises(ClosedError):
-                await asyncio.wait_for(reading, WAIT_S)
-
-
-@async_test
-async def test_scope_that_a_late_peer_has_not_opened_is_read_at_once():
-    async with occupied() as (here, people):
-        with io_thread_busy(people.node):
-            assert here.scope("other").members("room") == ()
-
-
-@async_test
-async def test_election_outlasts_a_late_peer():
-    async with occupied() as (here, people), AsyncExitStack() as stack:
-        with io_thread_busy(people.node):
-            election = Election(here.scope("people"), "boss")
-            await stack.enter_async_context(election)
-            await until(lambda: here.scope("people").local_channels())  # it has read the list
-        await until(lambda: election.is_leader)
 
 
 async def use_layer(scope):

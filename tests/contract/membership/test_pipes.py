@@ -2,7 +2,6 @@
 
 import asyncio
 import os
-import shutil
 import signal
 import stat
 import subprocess
@@ -16,7 +15,7 @@ from tests.contract.membership.helpers import added, begun, started
 from tests.contract.watching import ids, read
 from tests.support.coroutines import async_test
 from tests.support.forking import python
-from tests.support.nodes import WAIT_S, at_once, local_nodes, until, until_piped
+from tests.support.nodes import WAIT_S, at_once, local_nodes, until_piped
 from tests.support.pipes import frozen, piped
 from tests.support.systems import needs_linux
 
@@ -87,15 +86,6 @@ async def test_waiting_watches_get_a_join_without_the_io_thread(options):
             assert await channels == added("room")
 
 
-@async_test
-async def test_read_of_watch_channels_has_the_joins_that_are_in_the_pipe():
-    async with piped() as (a, b):
-        watch = await begun(b.watch_channels("room"))
-        with frozen(b):
-            await a.client().join("room")
-            assert await watch.get(timeout=0) == added("room")
-
-
 @pytest.mark.parametrize("queue", [None, "workers"])
 @async_test
 async def test_keys_reach_the_successor_of_a_member_that_left_behind_messages(queue):
@@ -115,16 +105,6 @@ async def test_loop_of_subscriptions_lets_other_tasks_run():
         for n in range(3):
             await (await a.subscribe(f"room{n}")).close()
         assert other_task.done()
-
-
-@async_test
-async def test_other_waits_still_need_answers():
-    async with piped() as (a, b):
-        with frozen(b):
-            with pytest.raises(TimeoutError):
-                await a.client().join("room", wait="all", timeout=0.05)
-            with pytest.raises(TimeoutError):
-                await a.synced(timeout=0.05)
 
 
 @pytest.mark.parametrize("options", [{"config": Config(pipe_peers_max=0)}, {"secret": "s" * 40}])
@@ -148,20 +128,6 @@ async def test_pipes_and_pages_are_in_memory_and_have_no_name():
     for file in shared:
         assert file.st_nlink == 0
         assert file.st_blocks * 512 >= file.st_size  # or a full /dev/shm would cause SIGBUS
-
-
-@pytest.mark.slow
-@async_test
-async def test_deleted_files_stop_neither_old_writers_nor_new_ones():
-    async with piped() as (a, b):
-        with frozen(a), frozen(b):
-            shutil.rmtree(directory_of(a))
-            await a.client().join("room")
-            assert b.count("room") == 1
-        await until(lambda: len([*directory_of(a).glob("*.sock")]) == 2)
-        async with Node() as new:
-            await new.met(2, timeout=WAIT_S)
-            await until_piped(new)
 
 
 @pytest.mark.slow

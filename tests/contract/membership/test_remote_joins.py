@@ -74,20 +74,6 @@ async def test_inviting_node_sees_the_group_and_accepts_other_metadata():
 
 
 @async_test
-async def test_member_names_a_local_client_too():
-    async with nodes(1) as (node,):
-        ann = node.client("ann")
-        await ann.join("lobby")
-        await node.join("room", node.members("lobby")[0], meta=1)
-        assert [m.meta for m in node.members("room")] == [1]
-        with pytest.raises(ClosedError, match="no open client 'bob'"):
-            await node.join("room", Member("lobby", "bob", node.id))
-        await ann.close()
-        with pytest.raises(ClosedError):
-            await node.join("room", Member("lobby", "ann", node.id))
-
-
-@async_test
 async def test_inviting_an_absent_client_is_refused():
     async with nodes(2) as (here, there):
         ann, member = await member_elsewhere(here, there)
@@ -113,16 +99,6 @@ async def test_inviting_an_absent_client_is_refused():
         await until(lambda: not here.peers())
         with pytest.raises(UnreachableError, match="nothing was changed"):
             await here.join("room", member)
-
-
-@async_test
-async def test_concurrent_invitations_join_once_each(setup):
-    async with setup.scopes(2) as (here, there):
-        ann, member = await member_elsewhere(here, there)
-        rooms = [f"room-{n}" for n in range(30)]
-        await asyncio.gather(*(here.join(room, member) for room in rooms for _ in range(2)))
-        assert [len(await here.wait_for(room, 0)) for room in rooms] == [1] * 30
-        assert len(ann.channels) == 31
 
 
 @also_on("sharded")

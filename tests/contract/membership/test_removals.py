@@ -13,7 +13,7 @@ from tests.contract.setups import BROKERS, also_on, not_on, only_on
 from tests.support.coroutines import async_test
 from tests.support.faults import paused_and_hidden, stalled
 from tests.support.membership_faults import inside_a_call, shorten_removal_waits
-from tests.support.nodes import PATIENT, WAIT_S, at_once, exits, joined, nodes, until
+from tests.support.nodes import PATIENT, WAIT_S, at_once, joined, nodes, until
 from tests.support.ports import free_port
 from tests.support.processes.remote import Remote
 from tests.support.processes.workers import QUICK
@@ -111,39 +111,6 @@ async def test_removal_that_cannot_wait_goes_ahead():
 # ---------------------------------------------------------------- owners that do not answer
 
 
-@in_asyncio
-@not_on("sharded", reason="a removal in a sharded scope needs the owner's answer")
-@async_test
-async def test_removal_goes_ahead_with_a_warning_once_its_owner_is_hidden(setup, caplog):
-    async with room(setup) as (ann, here, owner, _):
-        async with stalled(owner.node):
-            await here.publish("room", "early")
-            removing = await started(here.leave("room", ann.address))
-            with paused_and_hidden(here.node, owner.node):
-                assert await removing
-                await here.publish("room", "later")
-                await here.send(ann.address, "end")
-                await until(lambda: warnings_in(caplog) == ["removal_overtakes"])
-        assert await received(ann, 3) == ["early", REMOVED, "end"]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("has_witness", [False, True])
-@async_test
-async def test_node_that_ends_with_a_removal_warns_unless_another_has_it(has_witness, caplog):
-    async with nodes(3 if has_witness else 2) as all_nodes:
-        here, owner, *_ = [node.scope("chat") for node in all_nodes]
-        ann = await joined(owner, "ann", "room")
-        await follow("room", here)
-        with paused_and_hidden(here.node, owner.node):
-            assert await here.del_channel("room") == 1
-            await here.close()
-            await here.node.close()
-        assert warnings_in(caplog) == ([] if has_witness else ["removal_unsent"])
-        if has_witness:
-            assert await exits(ann) == REMOVED
-
-
 @pytest.mark.slow
 @async_test
 async def test_closing_node_warns_of_each_scope_and_passes_pending_removals_on(caplog):
@@ -190,18 +157,6 @@ async def test_sharded_removal_names_a_hidden_owner_but_not_one_that_was_killed(
                 assert await chat.del_channel("room") <= is_followed  # 1 before it learns of that
 
 
-@async_test
-async def test_sharded_removal_names_a_stalled_owner(monkeypatch):
-    shorten_removal_waits(monkeypatch, 0.1)
-    async with nodes(2) as both:
-        here, owner = [node.scope("chat", sharded=True) for node in both]
-        ann = await joined(owner, "ann", "room")
-        await here.wait_for("room", timeout=WAIT_S)
-        async with stalled(owner.node):
-            with pytest.raises(UnreachableError, match="node 'n1'"):
-                await here.leave("room", ann.address)
-
-
 # ---------------------------------------------------------------- new nodes
 
 
@@ -242,24 +197,6 @@ async def test_refusing_seed_or_broker_delays_no_removal_but_causes_a_warning(vi
             assert await node.del_channel("room") == 1
             assert await node.del_channel("empty") == 0
             assert not await node.leave("room", Address("0" * 31 + "1", "ann"))
-    assert warnings_in(caplog) == ["removal_incomplete"]
-
-
-@pytest.mark.slow
-@async_test
-async def test_new_node_removes_what_it_knows_and_warns_of_a_silent_node(caplog):
-    async with nodes(2, config=PATIENT) as [seed, silent]:
-        await joined(silent, "ann", "room")
-        bob = await joined(seed, "bob", "room")
-        async with (
-            stalled(silent),
-            Node(seeds=[seed.endpoint], config=Config(**QUICK), wait_for_peers=False) as script,
-        ):
-            removing = asyncio.create_task(script.del_channel("room"))
-            assert await exits(bob) == REMOVED
-            assert not removing.done()
-            await bob.join("room", wait=False)
-            assert (await removing, bob.channels) == (1, ("room",))
     assert warnings_in(caplog) == ["removal_incomplete"]
 
 

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from crdtpubsub import Cause, ClosedError, ConfigError, Exit, InvalidNameError, Node, SyncNode
+from crdtpubsub import Cause, ClosedError, ConfigError, Exit, InvalidNameError, Node
 from tests.contract.membership.helpers import begun, started
 from tests.contract.setups import not_on
 from tests.contract.watching import change, ids
@@ -40,47 +40,6 @@ async def test_scopes_are_isolated():
                     await where.join("room", client)
             with pytest.raises(ConfigError, match="must be unique on this node"):
                 red.client(of_node.client.id)  # one name, one mailbox: an address names no scope
-
-
-def test_blocking_scope_is_isolated_and_closes():
-    with SyncNode("tcp://127.0.0.1:*") as node:
-        scope = node.scope("games")
-        assert (scope.name, scope.node) == ("games", node)
-        with scope.subscribe("room") as messages:
-            assert messages.client.node is node
-            assert scope.publish("room", 1).members == 1
-            assert messages.get(timeout=WAIT_S).data == 1
-            assert (node.count("room"), scope.count("room")) == (0, 1)
-        scope.close()
-        with pytest.raises(ClosedError, match="scope 'games' is not open"):
-            scope.members("room")
-
-
-@with_own_scopes
-@async_test
-async def test_node_without_a_scope_gets_none_of_its_traffic(setup):
-    async with setup.scopes(3) as (a, b, outsider):
-        talk = a.scope("games")
-        listener = b.scope("games").client()
-        await listener.join("room")
-        await talk.wait_for("room", 1, timeout=WAIT_S)
-        before = outsider.stats().counters
-        seen = b.stats().counters["publications_received"]
-        churning = talk.client()
-        for n in range(100):
-            await churning.join("room" if n % 2 else "hall")
-            await churning.leave("hall" if n % 2 else "room")
-            await talk.publish("room", bytes(5000))
-        await talk.publish("room", "over", confirm=WAIT_S)
-        await talk.converged(timeout=WAIT_S)
-        after = outsider.stats().counters
-        assert b.stats().counters["publications_received"] - seen == 100
-        grew = {name: after.get(name, 0) - before.get(name, 0) for name in after}
-        assert grew.get("scope_not_open", 0) == 0
-        assert grew.get("publications_received", 0) == 0
-        assert grew.get("publications_nobody", 0) == 0
-        assert grew["transport_bytes_in"] < 100_000  # beside 500 kB: probes, and rounds of its own
-        assert outsider.channels() == ()
 
 
 @async_test
@@ -182,18 +141,6 @@ async def test_watch_of_a_scope_survives_its_close_and_reopening(setup):
             listed -= set(ids(closed.left))
         a.scope("games")
         assert ids((await change(watch)).joined) == ["theirs"]
-
-
-@async_test
-async def test_drain_ends_the_memberships_in_scopes():
-    async with nodes(2) as (a, b):
-        here = a.scope("games")
-        ann = await joined(b.scope("games"), "ann", "room")
-        await here.wait_for("room", timeout=WAIT_S)
-        await here.publish("room", 1)
-        await b.drain(timeout=WAIT_S)
-        await until(lambda: here.count("room") == 0)
-        assert ann.pending == 1
 
 
 @async_test

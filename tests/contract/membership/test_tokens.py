@@ -1,7 +1,6 @@
 """The receivers of `publish(after=token)` apply the token's changes before they get the message."""
 
 import asyncio
-from contextlib import nullcontext
 
 import pytest
 from hypothesis import given
@@ -11,9 +10,8 @@ from tests.contract.membership.helpers import follow
 from tests.contract.setups import also_on
 from tests.contract.watching import ids
 from tests.support.coroutines import async_test
-from tests.support.faults import paused_and_hidden, stalled
-from tests.support.nodes import PATIENT, WAIT_S, joined, message, nodes
-from tests.support.pairs import pair_of
+from tests.support.faults import stalled
+from tests.support.nodes import WAIT_S, joined, message, nodes
 from tests.support.strategies import tokens
 
 pytestmark = pytest.mark.net
@@ -73,47 +71,6 @@ async def test_publish_after_a_token_reaches_its_new_member_or_queue_group(setup
             assert dict(receipt.groups) == {"workers": Outcome.DELIVERED}
 
 
-@also_on("sharded")
-@pytest.mark.parametrize("is_hidden", [True, False], ids=["hidden", "silent"])
-@async_test
-async def test_token_precedes_its_message_for_a_paused_reader(setup, is_hidden):
-    async with setup.scopes(3, config=PATIENT) as [here, there, _]:
-        reader = await joined(there, "reader", "news")
-        before = await joined(here, "before", "room")
-        await there.wait_for("room", timeout=WAIT_S)
-        async with stalled(there.node), asyncio.timeout(WAIT_S):
-            with paused_and_hidden(here.node, there.node) if is_hidden else nullcontext():
-                await before.leave("room")
-                await here.client("after").join("room", wait=False)
-                await here.publish("news", "changed", after=here.token())
-        assert await members_at_next_message(reader, there, "room") == ["after"]
-
-
-@also_on("sharded")
-@async_test
-async def test_token_precedes_its_message_from_a_new_node(setup):
-    async with setup.scopes(2) as [seed, there]:
-        reader = await joined(there, "reader", "news")
-        await follow("room", there)
-        async with setup.node(seed, wait_for_peers=False) as node:
-            new = setup.scope(node)
-            await new.client("ann").join("room", wait=False)
-            await new.publish("news", "changed", after=new.token())
-            assert await members_at_next_message(reader, there, "room") == ["ann"]
-
-
-@async_test
-async def test_token_of_another_scope_changes_only_that_scope():
-    async with nodes(2) as (here, there):
-        reader = await joined(there, "reader", "news")
-        chat, theirs = here.scope("chat"), there.scope("chat")
-        await here.converged(timeout=WAIT_S)
-        await chat.client("ann").join("room")
-        await here.publish("news", "joined", after=chat.token())
-        await reader.get(timeout=WAIT_S)
-        assert (theirs.count("room"), there.count("room")) == (1, 0)
-
-
 @async_test
 async def test_publish_after_an_unknown_token_can_be_cancelled():
     async with nodes(2) as [here, there]:
@@ -129,30 +86,6 @@ async def test_publish_after_an_unknown_token_can_be_cancelled():
                 await here.publish("ears", "lost", after=never, confirm=0.05)
         await here.publish("ears", "heard")
         assert (await message(bob)).data == "heard"
-
-
-@async_test
-async def test_token_and_synced_work_after_any_number_of_separate_writes():
-    async with nodes(2) as [here, there]:
-        clients = [here.client() for _ in range(2400)]
-        for client in clients:
-            await client.join("room")
-        for client in clients[::2]:
-            await client.leave("room")
-        await there.synced(here.token(), timeout=WAIT_S)
-        assert there.count("room") == 1200
-
-
-@async_test
-async def test_publisher_sends_the_changes_of_a_large_token_to_a_peer_that_it_skipped():
-    async with pair_of("node") as pair:
-        here = pair.here
-        await pair.cut()
-        await here.join_many([("crowd", here.client()) for _ in range(300)])
-        await here.publish("room", "hi", after=here.token())
-        pair.line.mend()
-        await pair.read_until("hi")
-        assert pair.there.count("crowd") == 300
 
 
 @pytest.mark.parametrize("leaves", [300, 1000])

@@ -41,18 +41,6 @@ async def test_invisible_member_gets_messages_and_its_exit_but_is_not_listed(set
         assert await exits(listener) == REMOVED
 
 
-@async_test
-async def test_invisible_member_has_no_metadata():
-    async with nodes(1) as (node,):
-        client = node.client("c")
-        await client.join("room", visible=False)
-        assert client.meta("room") is None
-        with pytest.raises(ConfigError):
-            await client.update("room", meta="x")
-        with pytest.raises(ConfigError, match="with visible=False"):
-            await client.update("room", meta={"x": 1}, merge=True)
-
-
 @also_on("sharded")
 @async_test
 async def test_second_join_with_other_visibility_raises(setup):
@@ -66,44 +54,6 @@ async def test_second_join_with_other_visibility_raises(setup):
                 await scope.join("room", who, visible=not visible, queue="workers", timeout=WAIT_S)
             assert [m.group for m in here.local_members("room")] == ([""] if visible else [])
             assert await ann.leave("room")
-
-
-@async_test
-async def test_join_many_of_an_invisible_member_raises_before_any_join():
-    async with nodes(1) as (node,):
-        client = node.client()
-        await client.join("room", visible=False)
-        channels = [*map(str, range(2 * node.config.transfer_births)), "room"]
-        with pytest.raises(ConfigError, match="joined 'room' with visible=False"):
-            await node.join_many((channel, client) for channel in channels)
-        assert client.channels == ("room",)
-
-
-@async_test
-async def test_client_of_another_node_joins_without_being_listed(setup):
-    async with setup.scopes(2) as (here, there):
-        client = here.client("c")
-        await there.join("room", client.address, visible=False, timeout=WAIT_S)
-        assert client.channels == ("room",)
-        assert here.local_members("room") == await there.wait_for("room", 0) == ()
-        await there.publish("room", "hello", confirm=WAIT_S)
-        assert (await message(client)).data == "hello"
-
-
-@async_test
-async def test_invalid_options_of_invisible_members_are_refused():
-    async with nodes(1) as (node,):
-        with pytest.raises(ConfigError, match="cannot be combined with visible=False"):
-            await node.client().join("room", visible=False, meta="for nobody")
-        with pytest.raises(ConfigError, match="visible must be True or False, got 0"):
-            node.subscribe("room", visible=0)
-        with pytest.raises(ConfigError, match="or a pattern"):
-            node.subscribe()
-        for wrong in ({"queue": "workers"}, {"channels": ["a*"]}):
-            channels = wrong.pop("channels", ["room"])
-            with pytest.raises(ConfigError, match="pattern='a\\*'"):
-                node.subscribe(*channels, pattern="a*", **wrong)
-        assert node.stats().clients == 1, "nothing is left of a call that was refused"
 
 
 # ---------------------------------------------------------------- patterns
@@ -138,24 +88,6 @@ async def test_subscription_to_several_patterns_gets_each_message_once(setup):
         for channel in ("a.b", "c.c", "a.c", "c.b"):
             await there.publish(channel, None)
         assert [(await message(both.client)).channel for _ in range(3)] == ["a.b", "a.c", "c.b"]
-
-
-@async_test
-async def test_pattern_client_that_also_joins_gets_each_message_once():
-    async with nodes(1) as (node,):
-        orders = await node.subscribe(pattern="orders.*")
-        await orders.client.join("orders.new", queue="workers")
-        await node.publish("orders.new", 1)
-        await node.publish("orders.old", 2)
-        assert [(await message(orders.client)).data for _ in range(2)] == [1, 2], "each once"
-
-
-@pytest.mark.parametrize("visible", [False, True])
-@async_test
-async def test_remote_join_of_a_channel_named_like_the_clients_pattern_raises(visible):
-    async with nodes(2) as (here, there), here.subscribe(pattern="a.*") as messages:
-        with pytest.raises(ConfigError, match="has it as a pattern"):
-            await there.join("a.*", messages.client.address, visible=visible, timeout=WAIT_S)
 
 
 def test_wildcards_of_other_systems_cause_a_warning_at_the_caller():

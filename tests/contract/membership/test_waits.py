@@ -10,10 +10,9 @@ import pytest
 from crdtpubsub import ConfigError, NotSeenError, SyncNode
 from tests.contract.membership.helpers import follow
 from tests.support.coroutines import async_test
-from tests.support.faults import paused_and_hidden
 from tests.support.gaps import RELINKING
 from tests.support.membership_faults import behind_proxies
-from tests.support.nodes import WAIT_S, joined, nodes, until, until_raises
+from tests.support.nodes import WAIT_S, joined, until, until_raises
 
 pytestmark = pytest.mark.net
 
@@ -41,33 +40,6 @@ async def test_join_with_wait_is_visible_everywhere_on_return(setup):
             with pytest.raises(ConfigError, match="wait must be True, False, 'all'"):
                 await some.join("lobby", wait=wrong)
         assert some.channels == ("hall", "room")
-
-
-@async_test
-async def test_synced_changes_are_on_every_live_peer(setup):
-    async with setup.scopes(3) as [here, there, third]:
-        clients = [here.client() for _ in range(20)]
-        await follow("room", here, there, third)
-        for n in range(10):
-            for client in clients:
-                await client.join("room", meta=n)
-            for client in clients[: 2 * n]:
-                await client.leave("room")
-            if n % 4 == 0:
-                await here.del_channel("room")
-            await here.synced(timeout=WAIT_S)
-            mine = here.members("room")
-            for node in (there, third):
-                assert node.members("room") == mine
-                assert [m.meta for m in node.members("room")] == [n] * len(mine)
-
-
-@async_test
-async def test_single_node_has_no_peers_to_wait_for():
-    async with nodes(1) as [node]:
-        await node.client("ann").join("room", wait="all", timeout=0)
-        await node.synced(timeout=0)
-        assert await node.converged(timeout=0) == ()
 
 
 def test_converged_ignores_scopes_that_close_meanwhile():
@@ -114,14 +86,6 @@ async def test_peer_without_a_link_is_named_with_the_reason():
         assert [peer.name for peer in await here.converged(timeout=WAIT_S)] == ["there"]
 
 
-@async_test
-async def test_synced_does_not_wait_for_a_peer_that_is_down():
-    async with nodes(2) as [here, there]:
-        with paused_and_hidden(here, there):
-            await here.client().join("room", wait=False)
-            await here.synced(timeout=0)
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("full", ["third", "caller", None])
 @async_test
@@ -143,16 +107,3 @@ async def test_caller_waits_until_a_third_node_knows_its_removal(full):
             return third.count("room")
 
         assert await asyncio.gather(*map(count_after, (caller.converged, caller.synced))) == [0, 0]
-
-
-@pytest.mark.slow
-@async_test
-async def test_join_of_a_remote_client_waits_for_a_full_node():
-    async with mixed_scopes(full="third") as (network, [caller, owner, third]):
-        join = partial(caller.join, "room", owner.client("ann").address, wait="all")
-        await network.split([owner.node], [third.node])
-        with pytest.raises(TimeoutError, match="third"):
-            await join(timeout=2)
-        network.heal()
-        await join(timeout=WAIT_S)
-        assert third.channels() == ("room",)

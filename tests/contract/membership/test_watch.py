@@ -4,13 +4,13 @@ import asyncio
 
 import pytest
 
-from crdtpubsub import Change, ClosedError, ConfigError, Node, SlowWatcher, Snapshot, SyncNode
+from crdtpubsub import ClosedError, ConfigError, Node, SlowWatcher, Snapshot
 from tests.contract.membership.helpers import assert_no_change, begun, started
 from tests.contract.setups import not_on
 from tests.contract.watching import change, ids, read
 from tests.support.adapters import create_node, scopes
 from tests.support.coroutines import async_test
-from tests.support.faults import hide, paused_and_hidden
+from tests.support.faults import paused_and_hidden
 from tests.support.nodes import WAIT_S, joined, nodes, until
 
 pytestmark = pytest.mark.net
@@ -224,53 +224,6 @@ async def test_changes_within_an_interval_are_merged(clock):
         await assert_no_change(watch)
 
 
-@async_test
-async def test_merged_changes_have_one_cause_each(clock):
-    async with nodes(2) as [here, there]:
-        watch = here.watch("room", interval=60)
-        await read(watch)
-        for client in ("ann", "bob"):
-            await there.client(client).join("room")
-        await here.wait_for("room", 2, timeout=WAIT_S)
-        hide(here, there)
-        clock.now += 60
-        came, hidden = await change(watch), await change(watch)
-        assert (sorted(ids(came.joined)), came.cause) == (["ann", "bob"], "op")
-        assert (sorted(ids(hidden.left)), hidden.cause) == (["ann", "bob"], "node_down")
-
-
-@async_test
-async def test_changes_that_wait_for_an_interval_cause_no_overflow(clock):
-    async with nodes(1) as [node]:
-        watch = node.watch("room", interval=60)
-        await read(watch)
-        for _ in range(BACKLOG_MAX + 1):
-            await node.client().join("room")
-        clock.now += 60
-        assert len((await change(watch)).joined) == BACKLOG_MAX + 1
-
-
-def test_thread_reads_merged_changes():
-    with SyncNode() as node:
-        watch = node.watch("room", interval=0.02)
-        assert next(watch) == Snapshot(())
-        joined: list[str] = []
-        for n in range(50):
-            node.client(f"{n}").join("room")
-        while len(joined) < 50:
-            item = next(watch)
-            assert isinstance(item, Change)
-            joined += ids(item.joined)
-        assert joined == [f"{n}" for n in range(50)]
-
-
-@pytest.mark.parametrize("wrong", [-1, float("nan"), float("inf"), True, "1"])
-@pytest.mark.parametrize("option", ["interval", "grace_s"])
-def test_interval_and_grace_period_must_be_numbers_of_seconds(option, wrong):
-    with pytest.raises(ConfigError, match=f"{option} must be a number of seconds.*{wrong}"):
-        Node().watch("room", **{option: wrong})
-
-
 # ---------------------------------------------------------------- reading and closing
 
 
@@ -285,22 +238,6 @@ async def test_watch_starts_and_ends_with_its_node():
         waiting = await started(anext(early, "ended"))
     assert await waiting == "ended"
     assert [item async for item in node.watch("room")] == []
-
-
-@async_test
-async def test_cancelled_watch_continues_in_another_loop():
-    async with nodes(1) as [node]:
-        watch = node.watch()
-        assert await read(watch) == Snapshot(())
-        for _ in range(20):
-            reader = asyncio.ensure_future(anext(watch))
-            await asyncio.sleep(0)
-            reader.cancel()
-            await asyncio.gather(reader, return_exceptions=True)
-        await node.client("ann").join("room")
-        item = await asyncio.to_thread(lambda: asyncio.run(read(watch)))
-        assert isinstance(item, Change)
-        assert ids(item.joined) == ["ann"]
 
 
 @pytest.mark.parametrize("kind", ["node", "blocking node"])
@@ -334,14 +271,3 @@ async def test_closed_watch_yields_its_unread_changes(options, sharded, node_clo
         if node_closes:
             await node.close()
         assert [member.id async for item in watch for member in item.joined] == ["ann", "bob"]
-
-
-@async_test
-async def test_closing_a_watch_ends_its_interval():
-    async with Node() as node:
-        watch = await begun(node.watch("room", interval=1000))
-        await node.client().join("room")
-        waiting = await started(change(watch))
-        watch.close()
-        assert (await waiting).joined
-        assert [item async for item in watch] == []

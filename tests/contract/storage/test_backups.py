@@ -11,10 +11,7 @@ from contextlib import closing, contextmanager
 
 import pytest
 
-from crdtpubsub import (
-    StorageError,
-    SyncNode,
-)
+from crdtpubsub import StorageError, SyncNode
 from tests.cli.helpers import COMMAND
 from tests.conftest import NIGHTLY
 from tests.project.pages import snippets

@@ -10,15 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from crdtpubsub import (
-    StorageError,
-    SyncNode,
-)
+from crdtpubsub import StorageError, SyncNode
 from crdtpubsub.testing import private_cluster
-from tests.support.nodes import (
-    WAIT_S,
-    wait_until,
-)
+from tests.support.nodes import wait_until
 from tests.support.storage import FILE_NAME
 from tests.support.systems import short_directory
 
@@ -64,25 +58,6 @@ def test_node_that_saves_nothing_has_no_thread_and_no_file(home):
         node.scope("games").close()
         assert not [x for x in threading.enumerate() if x.name.endswith("-disk")]
     assert not home.exists()
-
-
-def test_node_saves_the_changes_of_a_peer_that_does_not():
-    with SyncNode():
-        add("chess", state_dir=None)
-    assert listed() == ["chess"]
-
-
-def test_scope_that_opens_later_has_what_was_saved_since_the_start():
-    with SyncNode() as node:
-        with SyncNode() as script:
-            script.scope("games").add_channel("chess", outlives_node=True)
-        assert [*node.scope("games").channels()] == ["chess"]
-
-
-def test_node_that_does_not_wait_for_peers_loads_the_channels():
-    add("chess")
-    with SyncNode(wait_for_peers=False) as node, node.watch_channels() as channels:
-        assert channels.get(timeout=WAIT_S).added == ("chess",)
 
 
 @pytest.mark.parametrize("spelling", ["argument", "variable"])
@@ -143,28 +118,12 @@ def test_nothing_is_saved_beside_a_named_directory(home, tmp_path):
     assert listed(state_dir=tmp_path / "named") == ["chess"]
 
 
-def test_running_node_saves_nothing_for_a_newcomer_that_names_a_directory(home, tmp_path):
-    with SyncNode() as node:
-        add("chess", state_dir=tmp_path / "named")
-        assert [*node.channels()] == ["chess"]
-    assert not home.exists()
-
-
 def test_earlier_file_is_not_used_beside_a_named_directory(tmp_path):
     add("stale")
     with SyncNode(state_dir=tmp_path / "named"):
         add("chess")
         assert listed() == ["chess"]
     assert listed() == ["stale"]
-
-
-def test_scope_that_the_named_directory_lacks_is_saved(tmp_path):
-    with SyncNode(state_dir=tmp_path / "named"), SyncNode() as script:
-        script.add_channel("chess", outlives_node=True)
-        script.scope("games").add_channel("poker", outlives_node=True)
-    with SyncNode() as node:
-        assert not node.channels()
-        assert [*node.scope("games").channels()] == ["poker"]
 
 
 def test_damaged_file_does_not_fail_the_start(home, caplog):

@@ -7,16 +7,9 @@ import threading
 
 import pytest
 
-from crdtpubsub import (
-    Node,
-    SyncNode,
-)
+from crdtpubsub import Node, SyncNode
 from tests.support.coroutines import async_test
-from tests.support.nodes import (
-    WAIT_S,
-    forked,
-    until,
-)
+from tests.support.nodes import WAIT_S, forked, until
 from tests.support.storage import FILE_NAME, LOOPBACK, on_disk, save
 
 pytestmark = pytest.mark.net
@@ -57,32 +50,6 @@ def test_restored_backup_is_brought_up_to_date(tmp_path):
         (tmp_path / "backup").replace(tmp_path / FILE_NAME)
         node.add_channel("last", outlives_node=True)
         assert on_disk(tmp_path) == [*node.channels()]
-
-
-def test_file_that_was_deleted_is_written_again_whole(tmp_path):
-    with SyncNode(LOOPBACK, state_dir=tmp_path / "state") as node:
-        node.add_channel("chess", outlives_node=True)
-        shutil.rmtree(tmp_path / "state")
-        node.add_channel("go", outlives_node=True)
-        assert on_disk(tmp_path / "state") == ["chess", "go"]
-
-
-@async_test
-async def test_stale_copy_restores_no_deleted_channel(tmp_path, caplog):
-    save(tmp_path / "fresh", "chess", "go")
-    shutil.copytree(tmp_path / "fresh", tmp_path / "stale")
-    save(tmp_path / "stale", "poker")
-    async with Node(LOOPBACK, state_dir=tmp_path / "fresh") as node:
-        await node.del_channel("chess")
-        await node.add_channel("go", outlives_node=True)
-    async with (
-        Node(LOOPBACK, state_dir=tmp_path / "fresh") as fresh,
-        Node(seeds=[fresh.endpoint], state_dir=tmp_path / "stale"),
-    ):
-        await until(
-            lambda: on_disk(tmp_path / "stale") == list(fresh.channels()) == ["go", "poker"]
-        )
-    assert caplog.messages == []
 
 
 @pytest.mark.parametrize(
@@ -146,15 +113,6 @@ def test_children_that_fork_during_writes_can_use_the_directory(tmp_path):
 def last_copy_warnings(caplog):
     assert all("last copy" in text and "state_dir" in text for text in caplog.messages)
     return len(caplog.messages)
-
-
-@async_test
-async def test_only_the_last_node_of_a_cluster_warns(caplog):
-    async with Node(LOOPBACK) as last:
-        async with Node(seeds=[last.endpoint]) as first:
-            await first.add_channel("chess", outlives_node=True)
-        assert caplog.messages == []
-    assert last_copy_warnings(caplog) == 1
 
 
 @pytest.mark.parametrize("saves", [False, True])

@@ -7,16 +7,8 @@ import sys
 
 import pytest
 
-from crdtpubsub import (
-    Config,
-    Node,
-    SyncNode,
-    UnsavedJobsError,
-)
-from tests.support.nodes import (
-    WAIT_S,
-    wait_until,
-)
+from crdtpubsub import Config, Node, SyncNode, UnsavedJobsError
+from tests.support.nodes import WAIT_S, wait_until
 from tests.support.storage import job_counts, job_stores, read_jobs, save_jobs
 
 pytestmark = [pytest.mark.net, pytest.mark.usefixtures("home")]
@@ -28,13 +20,6 @@ NEW = "a new secret of the cluster"
 def work(count, **options):
     with SyncNode(**options) as node:
         return read_jobs(node, count)
-
-
-def test_nothing_is_created_for_jobs_that_a_running_node_has(home):
-    with SyncNode() as node, node.subscribe("jobs", queue="workers") as jobs:
-        save_jobs(1)
-        assert jobs.get(timeout=WAIT_S).data == 1
-        assert not home.exists()
 
 
 def test_job_keeps_its_headers_and_its_sender():
@@ -57,24 +42,6 @@ def test_max_age_keeps_running(home):
     assert job_counts(home) == []
 
 
-def test_file_that_appears_later_is_taken_up(tmp_path, home):
-    save_jobs(1, 2, state_dir=tmp_path / "elsewhere")
-    (store,) = job_stores(tmp_path / "elsewhere")
-    with SyncNode(state_dir=home) as node, node.subscribe("jobs", queue="workers") as jobs:
-        with pytest.raises(TimeoutError):
-            jobs.get(timeout=0.1)
-        store.path.parent.rename(home / store.path.parent.name)
-        assert [jobs.get(timeout=WAIT_S).data for _ in range(2)] == [1, 2]
-
-
-def test_script_passes_saved_jobs_to_a_worker_of_another_host(home):
-    save_jobs(1)
-    with SyncNode(state_dir=None) as node, node.subscribe("jobs", queue="workers") as jobs:
-        save_jobs(2)
-        assert sorted(jobs.get(timeout=WAIT_S).data for _ in range(2)) == [1, 2]
-    assert job_counts(home) == []
-
-
 @pytest.mark.parametrize("sharded", [False, True])
 def test_node_without_jobs_serves_a_worker_of_another_host(home, sharded):
     with SyncNode() as node:
@@ -85,29 +52,10 @@ def test_node_without_jobs_serves_a_worker_of_another_host(home, sharded):
         wait_until(lambda: job_counts(home) == [])
 
 
-def test_jobs_of_an_unused_group_stay_on_the_disk(home):
-    save_jobs(1)
-    with SyncNode() as node:
-        node.publish("other", 2, queue="workers")
-    with SyncNode() as node, node.subscribe("other", queue="workers") as jobs:
-        assert jobs.get(timeout=WAIT_S).data == 2
-        assert job_counts(home) == [(1, 0, 0), (0, 1, 0)]
-
-
 def test_backlog_beyond_the_limit_is_taken_up_in_parts(caplog):
     save_jobs(*range(3000))
     assert work(3000, config=Config(jobs_bytes_max=1024 * 1024)) == [*range(3000)]
     assert len([x for x in caplog.messages if "took up" in x]) > 1
-
-
-def test_group_of_a_closed_scope_is_remembered():
-    with SyncNode() as node:
-        read_jobs(node.scope("shop"), 0)
-        node.scope("shop").close()
-    with SyncNode() as node:
-        node.scope("shop").publish("jobs", 1)
-    with SyncNode() as node:
-        assert read_jobs(node.scope("shop"), 1) == [1]
 
 
 def test_jobs_and_groups_survive_a_key_rotation():

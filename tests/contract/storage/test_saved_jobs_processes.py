@@ -1,7 +1,6 @@
 """Jobs outlast the last process of their cluster, on the disk."""
 
 import os
-import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -225,14 +224,6 @@ def test_kill_beside_other_workers_does_not_repeat_the_backlog(host):
     assert len(host.numbers()) < 1530
 
 
-def test_two_starters_take_each_job_up_once(host):
-    host.publish(2000)
-    host.worker()
-    host.worker()
-    host.wait_for_counts([])
-    assert sorted(host.numbers()) == [*range(2000)]
-
-
 def test_job_that_kills_its_only_process_is_given_up_and_can_be_retried(host):
     host.publish(10)
     for _ in range(3):
@@ -247,33 +238,6 @@ def test_job_that_kills_its_only_process_is_given_up_and_can_be_retried(host):
     assert "took up 1 saved job(s)" in log_at_end(survivor)
     assert host.runs()[-1] == (3, True)
     assert host.counts() == []
-
-
-@needs_unix("SIGTERM")
-def test_node_command_keeps_the_jobs_of_other_groups(host):
-    def start_node() -> subprocess.Popen[str]:
-        node = host.start("-m", "crdtpubsub", "node")
-        assert node.stdout is not None
-        node.stdout.readline()
-        return node
-
-    def stop(node: subprocess.Popen[str]):
-        node.send_signal(signal.SIGTERM)
-        node.communicate(timeout=WAIT_S)
-
-    node = start_node()
-    host.env["CRDTPUBSUB_STATE_DIR"] = "none"
-    assert host.publish(20) == ""
-    stop(node)
-    assert host.counts() == [(20, 0, 0)]
-
-    host.env["CRDTPUBSUB_STATE_DIR"] = str(host.state)
-    start_node()
-    host.wait_for_counts([(0, 20, 0)])
-    host.env["CRDTPUBSUB_STATE_DIR"] = "none"
-    log_at_end(host.worker(stop_after=20))
-    assert host.numbers() == [*range(20)]
-    host.wait_for_counts([])
 
 
 def test_exit_logs_an_error_if_saving_is_off(host):

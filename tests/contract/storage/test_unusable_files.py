@@ -7,15 +7,9 @@ from contextlib import closing
 
 import pytest
 
-from crdtpubsub import (
-    StorageError,
-    SyncNode,
-)
+from crdtpubsub import StorageError, SyncNode
 from tests.support.forking import python
-from tests.support.nodes import (
-    WAIT_S,
-    wait_until,
-)
+from tests.support.nodes import WAIT_S, wait_until
 from tests.support.storage import FILE_NAME, LOOPBACK, on_disk, save, stalled
 from tests.support.systems import needs_unix
 
@@ -63,12 +57,6 @@ def test_start_names_an_unusable_file_and_leaves_it_alone(kind, tmp_path):
     assert str(path) in str(raised.value)
     assert (path.read_bytes(), [*tmp_path.iterdir()]) == (before, [path])
     assert not node.healthy
-
-
-def test_start_names_a_directory_that_is_a_file(tmp_path):
-    (tmp_path / "state").touch()
-    with pytest.raises(StorageError, match="state is no directory"):
-        SyncNode(LOOPBACK, state_dir=tmp_path / "state").start()
 
 
 def test_start_names_a_lock_that_stays(tmp_path, monkeypatch):

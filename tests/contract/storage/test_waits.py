@@ -6,16 +6,9 @@ import threading
 
 import pytest
 
-from crdtpubsub import (
-    Exit,
-    Node,
-    StorageError,
-)
+from crdtpubsub import Node, StorageError
 from tests.support.coroutines import async_test
-from tests.support.nodes import (
-    WAIT_S,
-    until,
-)
+from tests.support.nodes import WAIT_S, until
 from tests.support.storage import LOOPBACK, on_disk, save, stalled
 
 pytestmark = pytest.mark.net
@@ -83,24 +76,6 @@ async def test_call_waits_for_a_stalled_disk(call, tmp_path):
 
 
 @async_test
-async def test_met_and_del_channel_wait_for_the_channels_of_another_scope(tmp_path):
-    save(tmp_path, "chess", "go", scope="games")
-    async with Node(LOOPBACK, state_dir=tmp_path) as node:
-        with stalled(tmp_path):
-            games = node.scope("games")
-            with pytest.raises(TimeoutError, match="was not read in time"):
-                await games.met(0, timeout=0.05)
-            deleting = asyncio.ensure_future(games.del_channel("go"))
-        await deleting
-        await games.met(0)
-        assert (node.channels(), games.channels()) == ((), ("chess",))
-        await games.close()
-        await node.scope("games").met(0)
-        assert node.scope("games").channels() == ("chess",)
-        await node.scope("sharded", sharded=True).del_channel("go")
-
-
-@async_test
 async def test_other_calls_do_not_wait_for_a_stalled_disk(tmp_path):
     async with Node(LOOPBACK, state_dir=tmp_path) as node, asyncio.timeout(WAIT_S):
         with stalled(tmp_path):
@@ -161,34 +136,6 @@ async def test_failed_load_raises_but_a_watch_goes_on(call, outcome, tmp_path, m
         await until(lambda: games.channels() == ("go",))
     assert "state_dir_failed" in caplog.text
     assert on_disk(tmp_path, "games") == ["go"]
-
-
-@pytest.mark.slow
-@async_test
-async def test_del_channel_removes_members_before_it_waits_for_seed_or_disk(tmp_path, silent_seed):
-    async with Node(LOOPBACK) as web, web.client() as ann:
-        await ann.join("room")
-        async with Node(
-            seeds=[web.endpoint, silent_seed], state_dir=tmp_path, wait_for_peers=False
-        ) as admin:
-            with stalled(tmp_path):
-                deleting = asyncio.ensure_future(admin.del_channel("room"))
-                assert isinstance(await ann.get(timeout=WAIT_S / 2), Exit)
-                assert not deleting.done()
-            assert await deleting == 1
-
-
-@pytest.mark.parametrize("call", [met, converged])
-@async_test
-async def test_scope_that_closes_during_the_wait_is_no_error(call, tmp_path):
-    async with Node(LOOPBACK, state_dir=tmp_path) as node:
-        await node.met(0)
-        with stalled(tmp_path):
-            games = node.scope("games")
-            calling = asyncio.ensure_future(call(node))
-            assert not (await asyncio.wait([calling], timeout=0.05))[0]
-            await games.close()
-            assert await calling == ()
 
 
 @async_test

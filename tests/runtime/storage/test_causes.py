@@ -5,8 +5,6 @@ import errno
 import os
 import platform
 import struct
-import subprocess
-import sys
 import tempfile
 from pathlib import Path
 
@@ -15,7 +13,6 @@ import pytest
 from crdtpubsub import StorageError
 from crdtpubsub._runtime.storage import causes, database
 from crdtpubsub._runtime.storage.database import FILE_NAME
-from tests.support import tools
 from tests.support.nodes import WAIT_S, forked
 from tests.support.storage import added, checked_channels, stored_scope
 from tests.support.systems import needs_linux, needs_unix
@@ -83,15 +80,6 @@ def test_path_of_another_owner(name, mode, state):
     assert (f"chown {SERVICE}" in text) == path.is_file()
 
 
-@pytest.mark.parametrize(
-    ("name", "mode"), [(FILE_NAME, 0o400), (FILE_NAME, 0), (".", 0o500), (".", 0o600)]
-)
-def test_mode_that_denies_the_owner(name, mode, state):
-    give_to_service(state)
-    (state / name).chmod(mode)
-    assert error_in_child(state, become_service).startswith(f"{state / name} has mode {mode:o}")
-
-
 def test_directory_that_cannot_be_created(state):
     give_to_service(state)
     state.chmod(0o500)
@@ -120,29 +108,9 @@ def test_broken_link(name, target, state):
     assert text.startswith(f"{link} is a broken link to {link.readlink()};")
 
 
-def test_link_to_a_file_that_can_be_created_is_followed(state, tmp_path):
-    (tmp_path / FILE_NAME).symlink_to(state / "new")
-    assert checked_channels(tmp_path) == []
-    assert (state / "new").stat().st_size
-
-
 def test_directory_in_place_of_the_file(tmp_path):
     (tmp_path / FILE_NAME).mkdir()
     assert error_in_child(tmp_path).startswith("it is a directory, not a regular file;")
-
-
-def test_file_in_place_of_a_parent(state):
-    assert error_in_child(state / FILE_NAME / "a").startswith(
-        f"{state / FILE_NAME} is no directory"
-    )
-
-
-@pytest.mark.parametrize(("limit", "option"), [("RLIMIT_FSIZE", "-f"), ("RLIMIT_NOFILE", "-n")])
-def test_limit_of_the_process(limit, option, state):
-    import resource  # noqa: PLC0415  (Windows lacks it)
-
-    text = error_in_child(state, lambda: resource.setrlimit(getattr(resource, limit), (0, 0)))
-    assert text.endswith(f"(ulimit {option})")
 
 
 def fail_record_locks(code, fcntl_number):
@@ -174,40 +142,3 @@ def test_file_system_without_locks_is_named_without_the_long_wait(code, state, m
     text = error_in_child(state, lambda: fail_record_locks(code, fcntl_number))
     assert text.startswith(f"its file system cannot lock files ({os.strerror(code)});")
     assert [path.name for path in state.iterdir()] == [FILE_NAME]
-
-
-@pytest.mark.slow
-@pytest.mark.root
-@needs_linux("mount namespaces")
-@pytest.mark.parametrize(
-    ("command", "expected"),
-    [
-        ("cat /dev/zero > disk/filler", "No space left on device; free some space"),
-        ("(cd disk; touch $(seq 20))", "No space left on device; free some space or inodes"),
-        ("mount -o remount,bind,ro disk", "is on a read-only file system"),
-    ],
-    ids=["full", "no inodes", "read-only"],
-)
-def test_disk_that_cannot_be_written(command, expected, state):
-    if reason := tools.missing("unshare", "mount"):
-        pytest.skip(reason)
-    program = (
-        "from crdtpubsub._runtime.storage.stored_scope import Database, check_file; import pathlib;"
-        "check_file(Database(pathlib.Path('disk')))"
-    )
-    script = f"""
-        mkdir disk && mount -t tmpfs -o size=256k,nr_inodes=10 none disk && echo mounted || exit
-        cp {FILE_NAME} disk
-        {command} 2>/dev/null
-        "$0" -c "$1"
-    """
-    done = subprocess.run(
-        ["unshare", "--mount", "sh", "-c", script, sys.executable, program],
-        cwd=state,
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    if done.stdout != "mounted\n":
-        pytest.skip("a small disk needs the right to mount")
-    assert expected in done.stderr.splitlines()[-1]

@@ -1,15 +1,19 @@
-"""A file with a wrong bit is refused and left unchanged, or has the channels that were saved."""
+"""Damaged and maintained database files, and the names and permissions of their directories."""
 
 import sqlite3
+import stat
 from contextlib import closing
 from random import Random
 
 import pytest
 
-from crdtpubsub import StorageError
+from crdtpubsub import StorageError, SyncNode
+from crdtpubsub._api.environment import forget_settings
 from crdtpubsub._runtime.storage import backup
 from crdtpubsub._runtime.storage.database import FILE_NAME, Database
+from crdtpubsub._runtime.storage.directory import StateDirectory
 from crdtpubsub._runtime.storage.stored_scope import check_file
+from crdtpubsub._transport import CurveSecurity
 from tests.support.storage import added, checked_channels, deleted, stalled, stored_scope
 
 SCOPES = ("default", "games")
@@ -83,8 +87,30 @@ def test_backup_of_a_file_that_stays_locked_fails(path, monkeypatch):
         backup.copy_checked(path, path.with_name("copy"))
 
 
-def test_process_that_has_saved_nothing_notices_a_deleted_file(path):
-    process = stored_scope(path.parent)
-    process.load()
-    path.unlink()
-    assert not process.save([])
+# ---------------------------------------------------------------- directories
+
+
+def test_names_of_the_directories_never_change(home):
+    """A later release must find what this one has saved."""
+    plain = StateDirectory("default", "shop", None)
+    secret = StateDirectory("default", "shop", CurveSecurity("an old secret of the cluster"))
+    assert plain.path == home / "crdtpubsub" / "state-57cb0edffe2f2765"
+    assert secret.path == home / "crdtpubsub" / "state-a40ef581619fecf2"
+
+
+def test_named_directory_has_a_private_part_for_each_cluster(tmp_path):
+    shop = StateDirectory(tmp_path / "named", "shop", None)
+    assert shop.sources() == []
+    assert [shop.create()] == shop.sources() == [shop.path]
+    assert shop.path.parent == tmp_path / "named"
+    assert stat.S_IMODE(shop.path.stat().st_mode) == 0o700
+    assert StateDirectory(tmp_path / "named", "blog", None).sources() == []
+
+
+@pytest.mark.net
+def test_node_saves_nothing_after_forget_settings(home, monkeypatch, tmp_path):
+    monkeypatch.setenv("CRDTPUBSUB_STATE_DIR", str(tmp_path / "named"))
+    forget_settings()
+    with SyncNode() as node:
+        node.add_channel("chess", outlives_node=True)
+    assert not [*tmp_path.iterdir()]

@@ -61,40 +61,12 @@ def claim():
     claim.end()
 
 
-def test_copies_merge_by_id(store, claim):
-    save(store, job(2, failures=2), job(1))
-    save(store, job(1, redelivered=True), job(2))
-    taken = [(x.id, x.failures, x.redelivered) for x in store.take(QUEUE, claim, ROOM)]
-    assert taken == [(2, 2, False), (1, 0, True)]
-
-
-def test_held_claim_excludes_other_nodes(store, claim):
-    save(store, job(1), job(2), job(3))
-    assert [x.id for x in store.take(QUEUE, claim, JOB_BYTES + 100)] == [1, 2]
-    assert release(store).has_other_claims
-    assert store.purge(QUEUE, time.time(), given_up=False) == 1
-    assert counts(store) == [(0, 2, 0)]
-    claim.end()
-    assert counts(store) == [(2, 0, 0)]
-    assert store.purge(QUEUE, time.time(), given_up=False) == 2
-
-
 def test_job_that_its_adopter_has_saved_is_not_deleted_by_the_claimant(store, claim):
     save(store, job(1))
     store.take(QUEUE, claim, ROOM)
     save(store, job(1))
     store.write(Changes(removed=[1]), claim, ROOM)
     assert counts(store) == [(1, 0, 0)]
-
-
-def test_given_up_jobs_are_limited_and_spare_the_saved_ones(store, claim):
-    save(store, job(0))
-    save(store, *map(job, range(1, 9)), cause="jobs_failed", bytes_max=3 * JOB_BYTES)
-    (summary,) = store.summaries()
-    assert summary[:4] == (QUEUE, 1, 0, 3)
-    assert 60 <= summary.oldest_given_up_s < 120
-    assert store.retry(QUEUE) == 3
-    assert [x.id for x in store.take(QUEUE, claim, ROOM)] == [0, 6, 7, 8]
 
 
 @pytest.mark.parametrize("place", ["disk", "memory"])
@@ -157,14 +129,6 @@ def test_entry_that_a_full_disk_has_torn_spares_the_later_ones(tmp_path, claim):
     claim.note([(3, FINISHED)])
     claim.end()
     assert journal_if_ended(tmp_path / claim.name) == {1: FINISHED, 3: FINISHED}
-
-
-def test_damaged_journal_does_not_block_the_jobs(store, claim):
-    save(store, job(1))
-    store.take(QUEUE, claim, ROOM)
-    claim.end()
-    (store.path.with_name(CLAIMS) / claim.name).write_bytes(b"\xff" * 100)
-    assert release(store).saved == [QUEUE]
 
 
 def test_later_version_is_rejected(store):

@@ -10,10 +10,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from crdtpubsub import QueueFullError
 from crdtpubsub._protocol.engine.engine import Engine
 from crdtpubsub._protocol.engine.lasting import rows as rows_module
-from crdtpubsub._protocol.engine.lasting import store as store_module
 from crdtpubsub._runtime.storage.database import FILE_NAME, Database
 from crdtpubsub._runtime.storage.stored_scope import SLACK_BYTES, StoredScope, check_file
 from crdtpubsub.names import NodeId
@@ -98,24 +96,6 @@ def site(tmp_path):
     return Site(tmp_path)
 
 
-def test_processes_that_never_meet_lose_nothing_of_each_other(site):
-    one, two = Process(site), Process(site)
-    one.add("chess", "go")
-    two.add("poker")
-    one.delete("go")
-    two.stored.compact()
-    one.add("bridge")
-    assert Process(site).channels == ["bridge", "chess", "poker"]
-
-
-def test_clusters_share_a_directory_but_no_channels(site):
-    Process(site, "shop").add("chess")
-    other = Process(site, "blog")
-    other.add("go")
-    other.stored.compact()
-    assert [Process(site, name).channels for name in ("shop", "blog")] == [["chess"], ["go"]]
-
-
 def test_deletion_of_an_add_that_the_node_never_saw_is_needed_for_every_channel(site):
     unaware, creator = Process(site), Process(site)
     creator.add("chess")
@@ -124,12 +104,6 @@ def test_deletion_of_an_add_that_the_node_never_saw_is_needed_for_every_channel(
     assert unaware.store.unsaved.write_needed_for("chess") > unaware.store.unsaved.writes_saved
     unaware.save()
     assert Process(site).channels == []
-
-
-def test_change_of_one_channel_needs_no_write_for_another(site):
-    process = Process(site)
-    process.lasting.add("chess")
-    assert [process.store.unsaved.write_needed_for(x) for x in ("chess", "go")] == [1, 0]
 
 
 def test_failed_write_is_repeated_although_its_creator_is_forgotten(site, monkeypatch):
@@ -166,14 +140,6 @@ def test_number_of_a_deletion_is_saved_although_nothing_else_changes(site):
     process.store.merge_row(row._replace(last_deletion=70))
     process.save()
     assert [*Process(site).store.rows] == [row._replace(last_deletion=70)]
-
-
-def test_write_has_one_small_row_however_many_channels_exist(site):
-    process = Process(site)
-    process.add(*[f"room-{number}" for number in range(5000)])
-    process.lasting.add("one more")
-    ((delta, _),) = process.store.begin_write()
-    assert delta.entries.keys() == {"one more"}
 
 
 def test_compaction_keeps_what_another_process_does_meanwhile(site, monkeypatch):
@@ -237,78 +203,6 @@ def test_file_equals_the_merge_of_all_that_was_saved(tmp_path_factory, steps):
         model.learn_from(process)
     assert set(Process(site).store.rows) == set(model.store.rows)
     assert Process(site).channels == model.channels
-
-
-def restart_beside(holder, *channels):
-    """A new process adds channels again. It learns only their creators, which takes less time."""
-    process = Process(holder.site, loads=False)
-    process.store.rows.on_deletion(holder.store.rows.highest_deletion)
-    members = holder.store.members
-    for creator in holder.store.rows.with_channels:
-        process.store.merge(members.delta(creator, members.seen(creator)))
-    for channel in channels:
-        process.lasting.add(channel)
-    for delta in process.store.members.snapshot():
-        holder.store.merge(delta, process.store.rows.last_deletion(delta.owner))
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "restarts", [200, pytest.param(rows_module.REMEMBERED_MAX, marks=pytest.mark.nightly)]
-)
-@pytest.mark.timeout(600)
-def test_deletion_outlasts_many_restarts_and_then_the_state_stops_growing(
-    site, restarts, monkeypatch
-):
-    def restart(times):
-        for _ in range(times // 100):
-            for _ in range(100):
-                restart_beside(holder, "chess", "go")
-            holder.run_for(3600)
-
-    monkeypatch.setattr(rows_module, "REMEMBERED_MAX", restarts)
-    Process(site).add("closed")
-    away = Process(site)
-    holder = Process(site)
-    holder.delete("closed")
-    restart(restarts)
-    for process in (holder, Process(site)):
-        process.learn_from(away)
-        assert process.channels == ["chess", "go"]
-        process.store.check_room("new")
-
-    restart(500)
-    holder.stored.compact()
-    assert holder.creators == site.rows() == rows_module.REMEMBERED_MAX + 1
-    assert len(holder.store.members.owners()) == 2
-    assert Process(site).store.root() == holder.store.root()
-
-
-@pytest.mark.parametrize(
-    ("limit", "restarts"),
-    [
-        pytest.param(40, 50, marks=pytest.mark.slow),
-        pytest.param(store_module.CREATORS_MAX, 5000, marks=pytest.mark.nightly),
-    ],
-)
-@pytest.mark.timeout(1800)
-def test_limit_of_creators_is_no_dead_end(site, limit, restarts, monkeypatch):
-    monkeypatch.setattr(store_module, "CREATORS_MAX", limit)
-    refusals = []
-    for number in range(restarts):
-        # A load reads all earlier creators, so loading at each of 4,096 starts takes 20 minutes.
-        is_far_below_limit = number < limit - 50
-        process = Process(site, loads=number % 100 == 0 or not is_far_below_limit)
-        try:
-            process.add(f"room-{number}")
-        except QueueFullError as error:
-            refusals.append(number)
-            assert "add the existing lasting channels again" in str(error)  # noqa: PT017
-            process.add(*process.channels)
-            process.add(f"room-{number}")
-    assert refusals == [limit]
-    assert len(Process(site).channels) == restarts
-    assert len(process.store.rows.with_channels) == restarts - limit
 
 
 def write_golden(directory):

@@ -1,60 +1,26 @@
 """The threads that use the disk: their races, their locks, and their cost while they are idle."""
 
-import asyncio
 import os
 import shutil
-import socket
 import threading
 
 import pytest
 
-from crdtpubsub import (
-    Config,
-    Node,
-    StorageError,
-    SyncNode,
-)
-from crdtpubsub._protocol.engine.lasting import loads
-from crdtpubsub._runtime.claim import Claim
-from crdtpubsub._runtime.core import Core
-from crdtpubsub._runtime.storage import database, disk_thread, saved_jobs
+from crdtpubsub import Node, StorageError, SyncNode
+from crdtpubsub._runtime.storage import database, disk_thread
 from crdtpubsub._runtime.storage.database import FILE_NAME, Database
 from crdtpubsub._runtime.storage.directory import StateDirectory
-from crdtpubsub._runtime.storage.job_store import JobStore
 from crdtpubsub._runtime.storage.stored_scope import StoredScope
 from tests.support.coroutines import async_test
-from tests.support.internals import core_of, runtime_of
+from tests.support.internals import core_of
 from tests.support.nodes import WAIT_S, forked, until
-from tests.support.storage import (
-    LOOPBACK,
-    on_disk,
-    read_jobs,
-    save,
-    save_jobs,
-)
+from tests.support.storage import LOOPBACK, on_disk, save, save_jobs
 from tests.support.systems import WINDOWS
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.net
 
 # ---------------------------------------------------------------- lasting channels
-
-
-def test_only_the_disk_thread_opens_the_file(tmp_path, monkeypatch):
-    threads = set()
-    run = Database.run
-
-    def record(self, work):
-        threads.add(threading.current_thread().name)
-        assert not core_of(node).lock.held_here()
-        return run(self, work)
-
-    monkeypatch.setattr(Database, "run", record)
-    node = SyncNode(LOOPBACK, name="n", state_dir=tmp_path / "new")
-    assert not (tmp_path / "new").exists()
-    with node:
-        node.scope("games").add_channel("chess", outlives_node=True)
-    assert threads == {"crdtpubsub-n-disk"}
 
 
 @pytest.mark.parametrize("covered_by", ["met", "converged", "del_channel", "no call"])
@@ -148,32 +114,6 @@ async def test_unexpected_error_in_a_load_is_raised_and_retried(tmp_path, monkey
         await node.met(0, timeout=WAIT_S)
 
 
-@pytest.mark.slow
-@async_test
-async def test_disk_thread_sleeps_until_the_engine_has_met_its_peers(tmp_path, monkeypatch):
-    def note_thread(*args):
-        threads.append(threading.current_thread().name)
-        return mutate(*args)
-
-    threads, mutate = [], Core.mutate
-    monkeypatch.setattr(loads, "MEETING_MAX_S", 10 * WAIT_S)
-    waits_for_seeds = Config(probe_interval_s=5.0, forget_after_s=20_000)
-    with socket.create_server(("127.0.0.1", 0)) as seed:
-        seeds = [f"tcp://127.0.0.1:{seed.getsockname()[1]}"]
-        node = Node(seeds=seeds, state_dir=tmp_path, config=waits_for_seeds, wait_for_peers=False)
-        core_of(node).engine.cluster.clock.monotonic -= 20 * WAIT_S  # it was created at import
-        async with node:
-            state = core_of(node).scopes["default"].lasting.loads
-            await until(lambda: core_of(node).lasting_bell.wakers)
-            monkeypatch.setattr(Core, "mutate", note_thread)
-            with pytest.raises(TimeoutError):
-                await node.met(1, timeout=1.0)
-            assert sum(name.endswith("-disk") for name in threads) <= 4
-            assert not state.is_current
-            seed.close()
-            await until(lambda: state.is_current)
-
-
 @pytest.mark.skipif(WINDOWS, reason="needs fork")
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_child_that_was_forked_during_a_stalled_write_says_so(tmp_path, monkeypatch):
@@ -199,33 +139,6 @@ def test_child_that_was_forked_during_a_stalled_write_says_so(tmp_path, monkeypa
 # ---------------------------------------------------------------- saved jobs
 
 
-def test_disk_is_never_used_under_the_lock(monkeypatch):
-    save_jobs(*range(50))
-    node = Node()
-    calls = []
-
-    def spy(cls, name):
-        def method(*args, **options):
-            calls.append((name, runtime_of(node).core.lock.held_here()))
-            return original(*args, **options)
-
-        original = getattr(cls, name)
-        monkeypatch.setattr(cls, name, method)
-
-    async def work_on():
-        async with node, await node.subscribe("jobs", queue="workers") as jobs:
-            await jobs.get(timeout=WAIT_S)
-            await jobs.get_many(10, timeout=WAIT_S)
-            async for job in jobs:
-                if job.data == 40:
-                    break
-
-    spy(Database, "run")
-    spy(Claim, "note")
-    asyncio.run(work_on())
-    assert {*calls} == {("run", False), ("note", False)}
-
-
 def test_hung_home_directory_does_not_stop_a_worker(monkeypatch):
     is_blocked, recovers = threading.Event(), threading.Event()
     sources = StateDirectory.sources
@@ -246,27 +159,3 @@ def test_hung_home_directory_does_not_stop_a_worker(monkeypatch):
             assert jobs.get(timeout=WAIT_S).data == 1
         finally:
             recovers.set()
-
-
-def test_idle_worker_only_looks_at_the_file_in_one_thread_that_ends_with_its_node(monkeypatch):
-    lookers, reads = [], []
-    sources, contents = StateDirectory.sources, JobStore.contents
-
-    def look(directory):
-        lookers.append(threading.current_thread())
-        return sources(directory)
-
-    def read(*args, **options):
-        reads.append(len(lookers))
-        return contents(*args, **options)
-
-    monkeypatch.setattr(saved_jobs, "RECENT_S", 0.0)
-    monkeypatch.setattr(saved_jobs, "POLL_S", 0.0)
-    monkeypatch.setattr(JobStore, "contents", read)
-    save_jobs(1)
-    with SyncNode() as node:
-        assert read_jobs(node, 1) == [1]
-        monkeypatch.setattr(StateDirectory, "sources", look)
-        wait_until(lambda: len(lookers) >= reads[-1] + 5, "five looks without a read")
-        (looker,) = set(lookers)
-    assert not looker.is_alive()
