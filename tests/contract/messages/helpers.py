@@ -2,9 +2,9 @@
 
 import logging
 import socket
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 
-from tests.support.nodes import WAIT_S, message, until
+from tests.support.nodes import message
 from tests.support.processes.remote import Remote, network
 
 ANY_PORT = "tcp://127.0.0.1:*"
@@ -13,17 +13,6 @@ ANY_PORT = "tcp://127.0.0.1:*"
 async def read(reader, count):
     """Return the data of the next messages."""
     return [(await message(reader)).data for _ in range(count)]
-
-
-async def wait_for_gap(reader, has_gap):
-    """Poll an empty queue until `has_gap()` is true: `on_gap` runs only in a read."""
-
-    async def poll():
-        with suppress(TimeoutError):
-            await reader.get(timeout=0)
-        return has_gap()
-
-    await until(poll, timeout=2 * WAIT_S)
 
 
 def warnings_in(caplog):
@@ -38,10 +27,9 @@ def silent_seed():
 
 
 @contextmanager
-def running_worker(kind, scope="node", **options):
+def running_worker(kind):
     """Yield a process in `room` and in the queue group of `jobs`, and the options of its peers."""
     with network(kind) as (first, others), Remote("worker") as worker:
-        worker.start(**first, **options)
-        worker.ask("(gaps := [])")
-        worker.run(f"work({scope}, on_gap=lambda: gaps.append(1))")
+        worker.start(**first)
+        worker.run("work(node)")
         yield worker, others

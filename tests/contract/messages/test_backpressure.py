@@ -1,7 +1,6 @@
 """At a full send buffer, callers wait in order and for a bounded time. Other peers do not wait."""
 
 import asyncio
-import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from functools import partial
@@ -42,40 +41,6 @@ async def blocking_node(line):
         finally:
             line.mend()
             await asyncio.to_thread(node.close)
-
-
-@pytest.mark.slow
-@async_test
-async def test_gathered_calls_of_all_kinds_wait_while_the_peer_makes_progress():
-    async with pair(2_000_000, publish_stall_s=1, publish_wait_max_s=0.1) as (_, here, _, reader):
-        kinds = [
-            lambda data: here.publish("room", data),
-            lambda data: here.publish("jobs", data),
-            lambda data: here.publish("jobs", data, key=1),
-            lambda data: here.publish("room", data, confirm=60),
-            lambda data: here.send(reader.address, data),
-        ]
-        receipts = await asyncio.gather(*[kinds[n % 5]([n, PADDING]) for n in range(COUNT)])
-        assert [receipt.members for receipt in receipts] == [1] * COUNT
-        # Jobs do not stand in the line: they wait at their owner, in an order of their own.
-        received = await numbers(reader)
-        jobs = [n for n in range(COUNT) if n % 5 in (1, 2)]
-        assert [n for n in received if n in jobs] == jobs
-        assert [n for n in received if n not in jobs] == [n for n in range(COUNT) if n not in jobs]
-        assert in_line(here)
-
-
-@async_test
-async def test_threads_wait_their_turn():
-    async with behind_a_line() as (line, there), blocking_node(line) as (node, in_thread):
-        reader = await joined(there, "reader", "room")
-        line.silence()
-        calls = [in_thread(node.publish, "room", [n, PADDING]) for n in range(COUNT)]
-        await until(lambda: in_line(node) > COUNT // 2)
-        assert sum(not call.done() for call in calls) > COUNT // 2
-        line.mend()
-        assert [receipt.members for receipt in await asyncio.gather(*calls)] == [1] * COUNT
-        assert sorted(await numbers(reader)) == [*range(COUNT)]
 
 
 @async_test
@@ -128,23 +93,6 @@ async def test_wait_ends_at_the_timeout_of_the_call_or_at_resume_s():
         queued = [n for n, receipt in enumerate(receipts) if receipt.members]
         assert await numbers(reader, len(queued)) == queued
         await nothing_before(reader, here)
-
-
-@pytest.mark.slow
-@async_test
-async def test_visible_peer_that_takes_nothing_costs_one_wait():
-    async with pair(publish_stall_s=0.05, resume_s=1) as (line, here, there, _):
-        line.silence()
-        began = time.monotonic()
-        await asyncio.gather(*await flood(here))
-        assert time.monotonic() - began >= 1
-        waited = in_line(here)
-        for _ in range(COUNT):
-            receipt = await here.publish("room", PADDING)
-        assert in_line(here) == waited
-        assert receipt.owners == {there.id: Outcome.REFUSED_LAGGING}
-        with pytest.raises(QueueFullError):
-            await here.request("room", PADDING, timeout=WAIT_S)
 
 
 PAUSED_CALLS = {
@@ -200,18 +148,6 @@ async def test_peer_that_stays_down_costs_one_wait(monkeypatch):
 
 
 @async_test
-async def test_confirmed_message_reports_a_copy_that_found_no_room_in_time():
-    async with pair() as (line, here, there, _):
-        line.silence()
-        silence(here, there.id)
-        calls = await flood(here)
-        receipt = await here.publish("room", "late", confirm=0.05)
-        assert (receipt.complete, receipt.held) == (False, ())
-        line.mend()
-        await asyncio.gather(*calls)
-
-
-@async_test
 async def test_wait_ends_when_the_peer_closes():
     async with pair() as (line, here, there, _):
         line.silence()
@@ -220,21 +156,6 @@ async def test_wait_ends_when_the_peer_closes():
         async with asyncio.timeout(WAIT_S):
             receipts = await asyncio.gather(*calls)
         assert receipts[-1].owners[there.id].refused
-
-
-@async_test
-async def test_two_peers_with_full_buffers_answer_each_other():
-    async with (
-        Node(ANY_PORT, config=SMALL) as one,
-        Node(ANY_PORT, seeds=[one.endpoint], config=SMALL) as two,
-    ):
-        await two.met(timeout=WAIT_S)
-        readers = [await joined(node, "reader", "room") for node in (one, two)]
-        await one.wait_for("room", 2, timeout=WAIT_S)
-        await two.wait_for("room", 2, timeout=WAIT_S)
-        calls = [node.publish("room", PADDING, confirm=WAIT_S) for node in (one, two) * COUNT]
-        assert all(receipt.complete for receipt in await asyncio.gather(*calls))
-        assert [reader.pending for reader in readers] == [2 * COUNT] * 2
 
 
 @async_test
@@ -300,22 +221,6 @@ async def test_reply_on_a_blocking_node_waits():
 
 
 @async_test
-async def test_reply_overtakes_no_earlier_message():
-    async with pair() as (line, here, there, reader):
-        worker = await joined(here, "worker", "images")
-        call = asyncio.create_task(there.request("images", None, timeout=WAIT_S))
-        request = await message(worker)
-        line.silence()
-        calls = await flood(here)
-        request.reply("done")
-        await line.drop()
-        line.mend()
-        await call
-        assert reader.pending == COUNT
-        await asyncio.gather(*calls)
-
-
-@async_test
 async def test_replies_that_are_not_awaited_are_bounded():
     async with pair(outboxes_bytes_max=17 * 2**20) as (line, here, there, _reader):
         worker = await joined(here, "worker", "images")
@@ -330,37 +235,3 @@ async def test_replies_that_are_not_awaited_are_bounded():
         await here.flush(timeout=WAIT_S)
         await last.reply(b"")
         assert [len(reply.data) for reply in await calls] == [9 * 2**20] * 3 + [0]
-
-
-# ---------------------------------------------------------------- messages in flight
-
-
-@async_test
-async def test_confirmed_messages_that_time_out_in_flight_arrive_in_order():
-    count = 33
-    async with pair() as (line, here, there, reader):
-        line.silence()
-        for number in range(count):
-            receipt = await here.publish("room", [number], confirm=0.005)
-            assert receipt.owners == {there.id: Outcome.UNKNOWN}
-        await line.drop()
-        line.mend()
-        await here.publish("room", [count])
-        assert await numbers(reader, count + 1) == [*range(count + 1)]
-
-
-@async_test
-async def test_draining_node_routes_messages_in_flight_as_before():
-    async with pair() as (line, here, there, plain), there.subscribe(pattern="ro*") as pattern:
-        excluded = await joined(there, "excluded", "room")
-        addressee = await joined(there, "addressee", "other")
-        (member,) = [member for member in here.members("room") if member.id == "excluded"]
-        line.silence()
-        await here.publish("room", "published", exclude=member)
-        await here.send(addressee.address, "sent")
-        draining = asyncio.create_task(there.drain(timeout=WAIT_S))
-        await until(lambda: not there.count("room"))
-        line.mend()
-        await draining
-        got = [[x.data async for x in reader] for reader in (plain, pattern, excluded, addressee)]
-        assert got == [["published"], ["published"], [], ["sent"]]

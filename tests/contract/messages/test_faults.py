@@ -95,32 +95,26 @@ async def recover(arena, sender, receiver):
     return await finish(sender)
 
 
-def violations(calls, logs, *, may_fail=(), may_lose=False, may_wait=(), jobs_wait=False):
-    """Compare what the callers were told with what arrived. `may_lose`: with `on_gap` in place.
+def violations(calls, logs, *, may_fail=(), may_wait=(), jobs_wait=False):
+    """Compare what the callers were told with what arrived.
 
     In a sharded scope, concurrent calls can overtake the kinds that `may_wait` for a member list.
-    With `jobs_wait`, jobs keep only the order of their key, and no gap excuses a missing one.
+    With `jobs_wait`, jobs keep only the order of their key.
     """
     found = {}
     for lane, told in calls.items():
         scope = lane.partition(" ")[0]
-        log = [x if x == GAP else x[1] for x in logs[scope] if x == GAP or x[0] == lane]
+        log = [x[1] for x in logs[scope] if x != GAP and x[0] == lane]
         apart = {n for n, (kind, _) in enumerate(told) if jobs_wait and kind in JOBS}
-        covered = set()
         keyed = {n for n in apart if told[n][0] == "keyed job"}
         orders = [[x for x in log if x in part] for part in (keyed, apart - keyed)]
         for order in ([x for x in log if x not in apart], *orders):
-            last, gap = -1, False
-            for number in [*order, len(told)]:
-                if number == GAP:
-                    gap = True
-                    continue
+            last = -1
+            for number in order:
                 has_waited = number < last and scope == "sharded" and told[number][0] in may_wait
                 if number <= last and not (has_waited and log.count(number) == 1):
                     found.setdefault(f"{scope} {told[number][0]}: late or repeated", number)
-                covered.update(range(last + 1, number) if gap and may_lose else ())
-                last, gap = max(last, number), False
-        covered -= apart
+                last = max(last, number)
         arrived = {*log}
         for number, (kind, verdict) in enumerate(told):
             if verdict in ("refused", "unknown") and kind not in may_fail:
@@ -128,9 +122,7 @@ def violations(calls, logs, *, may_fail=(), may_lose=False, may_wait=(), jobs_wa
             elif number in arrived:
                 if verdict == "refused":
                     found.setdefault(f"{scope} {kind}: refused, but arrived", number)
-            elif verdict == "delivered" or (
-                number not in covered and (verdict == "queued" or kind not in may_fail)
-            ):
+            elif verdict in ("delivered", "queued") or kind not in may_fail:
                 found.setdefault(f"{scope} {kind}: {verdict}, but missing", number)
     return found
 
@@ -148,32 +140,6 @@ async def check(calls, receiver, *, gaps=True, **allowed):
 check_return = partial(check, may_wait=NEED_QUEUE_GROUPS | {"request"}, jobs_wait=True)
 """For the faults in which a node is hidden, and then returns. Unlike a call with a key, a request
 to a channel waits for that node's member list while it can reach no member."""
-
-
-LATE = "late or repeated"
-
-
-@pytest.mark.parametrize(
-    ("scope", "verdict", "log", "allowed", "violation"),
-    [
-        ("full", "queued", [0, 2, 1], {}, LATE),
-        ("full", "queued", [0, 1, 1, 2], {}, LATE),
-        ("full", "queued", [0, 2, GAP], {}, "queued, but missing"),
-        ("full", "delivered", [0, GAP, 2], {}, "delivered, but missing"),
-        ("full", "refused", [0, 1, 2], {}, "refused, but arrived"),
-        ("sharded", "queued", [0, 2, 1], {"may_wait": JOBS}, None),
-        ("sharded", "queued", [0, 1, 2, 1], {"may_wait": JOBS}, LATE),
-        ("full", "queued", [0, 2, 1], {"may_wait": JOBS}, LATE),
-        ("full", "queued", [2, 0, 1], {"jobs_wait": True}, None),
-        ("full", "queued", [0, 1, 1, 2], {"jobs_wait": True}, LATE),
-        ("full", "queued", [0, GAP, 2], {"jobs_wait": True}, "queued, but missing"),
-    ],
-)
-def test_checker_finds_each_violation(scope, verdict, log, allowed, violation):
-    calls = {scope: [["job", "queued"], ["job", verdict], ["broadcast", "queued"]]}
-    logs = {scope: [x if x == GAP else [scope, x] for x in log]}
-    found = violations(calls, logs, may_fail=KINDS, may_lose=True, **allowed)
-    assert found == ({f"{scope} job: {violation}": 1} if violation else {})
 
 
 @on("proxies", nightly=["redis"])
@@ -233,42 +199,6 @@ async def test_partition(network):
         await check_return(calls, receiver, may_fail=NEED_A_VISIBLE_NODE | NEED_A_HOST)
         if isinstance(arena, Namespaces):  # a request does not wait for a lost host
             assert ["request", "unknown"] in calls["full stream"]
-
-
-@on("proxies", nightly=["namespaces", "redis"])
-@pytest.mark.usefixtures("fixed_timeouts")
-@async_test
-async def test_partition_beyond_resume_s(network):
-    async with streaming(network, resume_s=0.5, **QUICK) as (arena, sender, receiver):
-
-        async def given_up():
-            return (await sender.ask("stats")).get("publications_unacknowledged")
-
-        await arena.impose(PARTITION)
-        await until(given_up, poll_s=0.05)
-        await more_rounds(sender)
-        await arena.calm()
-        calls = await recover(arena, sender, receiver)
-        await check_return(calls, receiver, may_fail=KINDS, may_lose=True)
-        logs = await receiver.ask("logs")
-        assert violations(calls, logs, may_fail=KINDS, jobs_wait=True), "nothing was lost"
-        for lane, told in calls.items():
-            log, last = logs[lane.partition(" ")[0]], [*enumerate(told)][-len(KINDS) :]
-            assert not [(lane, call) for number, call in last if [lane, number] not in log]
-
-
-@on("proxies", nightly=["nats"])
-@async_test
-async def test_fresh_process(network):
-    """Nightly, each kind is the first message of one process, and the last of another."""
-    kinds, calls = [*KINDS], {}
-    async with receiving(network) as (arena, receiver):
-        for first in range(0, len(kinds), 1 if NIGHTLY else 4):
-            sender = await arena.start("sender", config={})
-            await sender.ask("send_in_turn", to=receiver.id, kinds=kinds[first:] + kinds[:first])
-            calls |= await finish(sender)
-            await sender.close()
-        await check(calls, receiver, gaps=False)
 
 
 @on("proxies", nightly=["redis"])

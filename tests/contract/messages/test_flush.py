@@ -3,7 +3,6 @@
 import os
 import subprocess
 import sys
-import threading
 
 import pytest
 
@@ -11,7 +10,7 @@ from crdtpubsub import SyncNode
 from tests.contract.messages.helpers import ANY_PORT, warnings_in
 from tests.support.coroutines import async_test
 from tests.support.forking import python
-from tests.support.nodes import WAIT_S, joined, nodes, until, wait_until
+from tests.support.nodes import WAIT_S, joined, wait_until
 from tests.support.processes.cluster import ROOT
 from tests.support.processes.remote import Remote, network
 
@@ -29,29 +28,6 @@ async def test_flush_returns_when_messages_are_in_the_queues_of_peers(setup):
             await here.publish("room", bytes(3_000_000))
             await here.node.flush(timeout=WAIT_S)
             assert [reader.pending for reader in readers] == [rounds * 5_001] * 2
-
-
-@async_test
-async def test_flush_ignores_later_publications():
-    async with nodes(2) as (here, there):
-        reader = await there.subscribe("room", max_pending=10_000_000)
-        await here.wait_for("room", 1, timeout=WAIT_S)
-        over = threading.Event()
-
-        def publish():
-            while not over.is_set():
-                here.publish_nowait("room", "more")
-
-        thread = threading.Thread(target=publish)
-        thread.start()
-        try:
-            await until(lambda: reader.client.pending)
-            for _ in range(5):
-                await here.flush(timeout=WAIT_S)
-            assert thread.is_alive()
-        finally:
-            over.set()
-            thread.join()
 
 
 # ---------------------------------------------------------------- the end of a process

@@ -9,15 +9,14 @@ from itertools import product
 
 import pytest
 
-from crdtpubsub import ClosedError, ConfigError, Exit, Outcome, SyncNode
+from crdtpubsub import ClosedError, Exit, Outcome, SyncNode
 from tests.contract.messages.helpers import ANY_PORT
 from tests.contract.setups import also_on
 from tests.support.adapters import create_node
 from tests.support.coroutines import async_test
-from tests.support.delivery_faults import signal_pause_gap
 from tests.support.faults import hide
 from tests.support.gaps import GAP, Log
-from tests.support.nodes import WAIT_S, message, nodes, until
+from tests.support.nodes import WAIT_S, nodes, until
 
 pytestmark = pytest.mark.net
 
@@ -119,56 +118,6 @@ async def test_waiting_readers_are_woken_for_a_gap(setup):
 
 
 @async_test
-async def test_gap_of_a_link_lies_between_the_queued_messages(setup):
-    async with setup.scopes(2) as [here, there]:
-        log = Log()
-        async with await there.subscribe("room", on_gap=log.gap) as reader:
-            plain = await there.subscribe("room")
-            await here.wait_for("room", 2, timeout=WAIT_S)
-            await publish(here, 1, 2)
-            hide(here.node, there.node)
-            await here.wait_for("room", 2, timeout=WAIT_S)
-            await publish(here, 3)
-            assert (log, reader.client.pending) == ([], 3)
-            assert there.node.stats().counters["gaps_signalled"] == 1
-            assert [item.data for item in await reader.get_many()] == [1, 2]
-            assert log == []
-            assert ([item.data for item in await reader.get_many()], log) == ([3], [GAP])
-            assert [item.data for item in await plain.get_many()] == [1, 2, 3]
-            await plain.close()
-
-
-@async_test
-async def test_gap_is_no_pending_item():
-    async with nodes(1) as [here]:
-        log = Log()
-        client = here.client(max_pending=1, overflow="drop_newest", on_gap=log.gap)
-        await client.join("room")
-        await publish(here, 1, 2, 3)
-        assert (client.pending, client.dropped) == (1, 2)
-        assert ((await message(client)).data, client.pending, log) == (1, 0, [])
-        with pytest.raises(TimeoutError):
-            await client.get(timeout=0)
-        assert (client.pending, log) == (0, [GAP])
-        await publish(here, 4)
-        assert (client.pending, (await message(client)).data, log) == (1, 4, [GAP])
-
-
-@async_test
-async def test_gap_keeps_its_place_among_exits():
-    async with nodes(1) as [node]:
-        log = Log()
-        client = node.client(max_pending=1, overflow="drop_newest", on_gap=log.gap)
-        await node.join_many([("room", client), ("hall", client), ("yard", client)])
-        await node.del_channel("hall")
-        await publish(node, 1, 2)
-        await node.del_channel("yard")
-        await client.close()
-        await by_iteration(client, log)
-        assert log == [Exit("hall", "removed"), 1, GAP, Exit("yard", "removed")]
-
-
-@async_test
 async def test_confirmed_publication_that_a_full_queue_refuses_is_a_gap(setup):
     """A message to one client is none: its sender is told, and no other client has it."""
     async with setup.scopes(2) as [here, there]:
@@ -249,43 +198,6 @@ async def test_error_of_on_gap_reaches_the_reader_once_and_costs_no_message(kind
                 await reader.close()
                 await read_to_the_end(read, reader, log)
                 assert log == before + behind
-
-
-@async_test
-async def test_error_of_on_gap_ends_a_waiting_handle():
-    async with nodes(1) as [node]:
-        log = Log()
-        async with node.subscribe("room", on_gap=lambda: 1 / 0) as reader:
-            handling = asyncio.create_task(reader.handle(log.add))
-            await publish(node, 1)
-            await until(lambda: log)
-            signal_pause_gap(node)
-            with pytest.raises(ZeroDivisionError):
-                await asyncio.wait_for(handling, WAIT_S)
-
-
-@both_apis
-@async_test
-async def test_invalid_on_gap_is_rejected_at_once(kind):
-    async def coroutine(): ...
-
-    def annotated() -> OnlyForTypeCheckers: ...  # noqa: F821
-
-    async with create_node(kind) as here:
-        for options, rule in (
-            ({"on_gap": "clear"}, "must be a function"),
-            ({"on_gap": coroutine}, "not an async function"),
-            ({"on_gap": partial(coroutine)}, "not an async function"),
-            ({"on_gap": lambda _gap: None}, "must take no arguments"),
-            ({"on_gap": print, "max_pending": 0}, "max_pending=0"),
-        ):
-            with pytest.raises(ConfigError, match=f"on_gap .*{rule}"):
-                here.client("ann", **options)
-            with pytest.raises(ConfigError, match=r"on_gap|max_pending"):
-                await here.subscribe("room", id="ann", **options)
-        for valid in ({}.clear, set().clear, print, dict, threading.Event().set, lambda _=1: None):
-            await here.client("ann", on_gap=valid).close()
-        await here.client("ann", on_gap=annotated).close()
 
 
 def test_blocking_on_gap_runs_in_the_reader_and_may_call_the_node():

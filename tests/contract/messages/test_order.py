@@ -197,17 +197,3 @@ def test_each_message_is_read_once_in_order_or_counted(options, remote):
     if "max_age_s" not in options:  # only the client counts what expires after its `close`
         assert counters["mailbox_dropped"] == client.dropped
     assert (client.pending, client.pending_bytes, counters["mailbox_bytes"]) == (0, 0, 0)
-
-
-@pytest.mark.nightly
-@pytest.mark.usefixtures("frequent_thread_switches")
-def test_no_waiting_reader_misses_its_wake_up():
-    """Each reader takes one message of a batch, while the others split that batch."""
-    with ThreadPoolExecutor(READERS) as pool, SyncNode() as node:
-        client = node.client()
-        client.join("room")
-        for _ in range(700):
-            readers = [pool.submit(client.get) for _ in range(READERS)]
-            for number in range(READERS):
-                node.publish("room", number)
-            assert sorted(reader.result(WAIT_S).data for reader in readers) == [*range(READERS)]

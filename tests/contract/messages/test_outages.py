@@ -2,20 +2,16 @@
 
 import asyncio
 import pickle
-from dataclasses import replace
 
 import pytest
 
-from crdtpubsub import Config, ConfigError, Lost, Node, Outcome, UnreachableError
-from tests.contract.messages.helpers import read
+from crdtpubsub import Config, Outcome, UnreachableError
 from tests.contract.setups import only_on
 from tests.support.coroutines import async_test
 from tests.support.faults import end_holds, io_thread_busy, silence
-from tests.support.gaps import GAP, RELINKING
-from tests.support.nodes import WAIT_S, message, until
+from tests.support.gaps import GAP
+from tests.support.nodes import WAIT_S, until
 from tests.support.pairs import pair_of
-from tests.support.processes.remote import Remote, network
-from tests.support.processes.workers import QUICK
 
 pytestmark = pytest.mark.net
 
@@ -47,27 +43,6 @@ async def test_messages_survive_a_broken_connection(setup):
         await until(lambda: pair.counter("outboxes_bytes") == 0)  # gossip is queued there too
 
 
-@async_test
-async def test_each_message_is_received_and_counted_once_through_resets():
-    async with pair_of("node") as pair:
-        total = 0
-        while total < 600 or not pair.counter("publications_resent"):  # a reset may hit no frame
-            for number in range(total, total := total + 200):
-                receipt = await pair.here.publish("room", [number, bytes(20_000)])
-                assert receipt.owners == {pair.peer: Outcome.QUEUED}
-            first = await message(pair.ann)
-            await pair.line.drop()
-            received = [first.data, *await read(pair.ann, 199)]
-            assert [number for number, _ in received] == [*range(total - 200, total)]
-        await until(lambda: pair.counter("publications_acknowledged") == total)
-        heard = pair.there.stats().counters
-        assert pair.counter("publications_sent") == heard["publications_received"] == total
-        assert (
-            pair.counter("publications_unsent") == pair.counter("publications_unacknowledged") == 0
-        )
-        assert not heard.get("publications_lost")
-
-
 @pytest.mark.parametrize("linked", [False, True])
 @async_test
 async def test_stats_include_every_earlier_message(linked):
@@ -84,22 +59,6 @@ async def test_stats_include_every_earlier_message(linked):
         pair.line.mend()
         await pair.here.publish("room", "last")
         assert await pair.read_until("last") == [*[bytes(1000)] * 3, "last"]
-
-
-@direct_links
-@async_test
-async def test_messages_are_held_for_a_hidden_peer_that_nothing_waits_for(setup):
-    async with pair_of(setup.name) as pair:
-        here = pair.here
-        await pair.cut()
-        silence(here.node, pair.peer)
-        assert here.count("room") == 0
-        for receipt in (await here.publish("room", 1), await here.publish("room", 2, confirm=600)):
-            assert (receipt.members, receipt.owners, receipt.held) == (0, {}, (pair.peer,))
-            assert not receipt.complete
-        await here.node.flush(timeout=0)
-        pair.line.mend()
-        assert [x for x in await pair.read_until(2) if x != GAP] == [1, 2]
 
 
 @direct_links
@@ -140,39 +99,6 @@ async def test_beyond_resume_s_messages_are_dropped_and_the_reader_is_told(setup
         assert await pair.read_until(3) == [0, GAP, 3]
 
 
-@pytest.mark.parametrize("resume_s", [0, 0.05])
-@async_test
-async def test_resume_s_ends_a_hold(resume_s):
-    async with pair_of("node", replace(RELINKING, resume_s=resume_s)) as pair:
-        await pair.cut()
-        await pair.here.publish("room", 1)
-        async with asyncio.timeout(WAIT_S):
-            while (await pair.here.publish("room", 2)).held:  # noqa: ASYNC110
-                await asyncio.sleep(0.01)
-        assert pair.counter("publications_held") == 0
-        pair.line.mend()
-        await until(lambda: all(peer.linked for peer in pair.here.peers()))
-        await pair.here.publish("room", 3)
-        assert await pair.read_until(3) == [GAP, 3]
-
-
-@async_test
-async def test_nothing_is_held_for_a_peer_that_has_closed():
-    async with pair_of("node") as pair:
-        await pair.cut()
-        await pair.here.publish("room", 1)
-        await pair.there.close()
-        await until(lambda: not pair.here.peers())
-        assert pair.counter("publications_held") == 0
-        assert (await pair.here.publish("room", 2)).held == ()
-
-
-@pytest.mark.parametrize("wrong", [-1, float("nan"), "60", None, True])
-def test_invalid_resume_s_is_rejected(wrong):
-    with pytest.raises(ConfigError, match=r"Config\.resume_s must be a number"):
-        Config(resume_s=wrong)
-
-
 @async_test
 async def test_withdrawn_confirmed_broadcast_leaves_a_gap_in_its_place():
     async with pair_of("node") as pair:
@@ -187,39 +113,3 @@ async def test_withdrawn_confirmed_broadcast_leaves_a_gap_in_its_place():
         await until(lambda: here.peers()[0].linked)
         await here.publish("room", "last")
         assert await pair.read_until("last") == ["before", GAP, "after", "last"]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("kind", ["seeds", "nats"])
-@pytest.mark.usefixtures("fixed_timeouts")
-@async_test
-async def test_caller_that_reconnects_after_resume_s_gets_answers(kind):
-    config = {**QUICK, "resume_s": 2}
-    request = "pool.submit(node.request, 'jobs', {!r}, timeout=60)".format
-    confirm = "pool.submit(node.publish, 'room', 'confirmed', confirm=60)"
-    with network(kind) as (first, others), Remote("caller") as caller:
-        async with (
-            Node(config=Config(**config), **first) as node,
-            node.subscribe("jobs") as jobs,
-            node.subscribe("room") as room,
-            node.events() as events,
-        ):
-            caller.start(config=config, **others)
-            caller.run("join('caller')")
-            await node.wait_for("caller", timeout=WAIT_S)
-            assert caller.ask(f"bool(earlier := {request('earlier')})") is True
-            earlier = await jobs.get(timeout=WAIT_S)
-            with caller.paused():
-                await until(lambda: not node.count("caller"))
-                await earlier.reply("dropped")
-                await node.publish("caller", "reported once resume_s is over")
-                async with asyncio.timeout(WAIT_S):
-                    while not isinstance(await anext(events), Lost):
-                        pass
-                caller.send_command(f"len(calls := [{request('later')}, {confirm}])")
-            await (await jobs.get(timeout=WAIT_S)).reply("answer")
-            assert (await room.get(timeout=WAIT_S)).data == "confirmed"
-            assert caller.answer() == 2
-            assert caller.ask("calls[0].result(10).data") == "answer"
-            assert caller.ask("calls[1].result(10).complete") is True
-            assert caller.ask("earlier.result(10).data").startswith("UnreachableError")

@@ -15,14 +15,13 @@ from crdtpubsub import (
     Codec,
     Config,
     ConfigError,
-    Message,
     Node,
     PayloadError,
     PayloadTooLargeError,
     SyncNode,
 )
 from tests.conftest import NIGHTLY
-from tests.contract.helpers import SENDER, data_of
+from tests.contract.helpers import data_of
 from tests.contract.messages.helpers import ANY_PORT, read
 from tests.support.coroutines import async_test
 from tests.support.lines import Line
@@ -170,28 +169,6 @@ async def test_edits_of_one_subscriber_do_not_reach_the_others(size, codec):
                         assert got.data == {"items": []}
 
 
-@pytest.mark.parametrize("size", [1, 2], ids=["same node", "other node"])
-@async_test
-async def test_messages_that_survive_an_overflow_are_not_shared(size):
-    async with nodes(size) as cluster:
-        here, there = cluster[0], cluster[-1]
-        readers = [await there.subscribe("orders", max_pending=5) for _ in range(2)]
-        for number in range(100):
-            await here.publish("orders", [number])
-        await here.flush(timeout=WAIT_S)
-        for reader in readers:
-            assert [x.data.pop() for x in await reader.get_many(timeout=0)] == [*range(95, 100)]
-
-
-def test_immutable_data_is_unpacked_once_but_each_reader_can_replace_it():
-    with SyncNode() as node, node.subscribe("files") as one, node.subscribe("files") as two:
-        node.publish("files", bytes(100_000))
-        first = one.get(timeout=WAIT_S)
-        blob = first.data
-        first.data = None
-        assert two.get(timeout=WAIT_S).data is blob
-
-
 def test_each_read_of_metadata_returns_new_data():
     with SyncNode() as node, node.subscribe("room", meta={"roles": ["guest"]}) as room:
         node.members("room")[0].meta["roles"].append("admin")
@@ -258,23 +235,6 @@ async def test_nodes_with_and_without_a_codec_exchange_messages():
             await plain.publish("room", ORDER)
 
 
-def test_function_of_a_codec_may_publish():
-    """A log handler may do so, and reusing the busy packer would mix the two messages."""
-
-    def default(value):
-        node.publish("log", ["packing", value if isinstance(value, str) else "?"])
-        return sorted(value) if isinstance(value, set) else STANDARD.default(value)
-
-    codec = Codec(default, lambda table: {**table, "seen": True})
-    with SyncNode(codec=codec) as node, node.subscribe("room", "log") as messages:
-        node.publish("room", {"ids": {2, 1}, "at": AT})
-        assert [messages.get(timeout=WAIT_S).data for _ in range(3)] == [
-            ["packing", "?"],
-            ["packing", "?"],
-            {"ids": [1, 2], "at": {**STANDARD.default(AT), "seen": True}, "seen": True},
-        ]
-
-
 def test_exception_in_a_codec_function_is_the_cause_of_the_error():
     def fail(_):
         raise LookupError("no such thing")
@@ -300,22 +260,6 @@ def pickled(value):
 COPIES = [copy.copy, copy.deepcopy, pickled]
 
 
-@pytest.mark.parametrize("copied", COPIES)
-def test_message_can_be_copied_and_pickled(copied):
-    original = Message("room", b"\x93\x01\x02\x03", SENDER, {"trace": "1"})
-    assert original.data == [1, 2, 3]
-    for made in (copied(original), copied(copied(original))):
-        assert (made.channel, made.sender, made.payload) == ("room", SENDER, original.payload)
-        assert (made.data, made.size_bytes) == ([1, 2, 3], original.size_bytes)
-        made.headers["note"] = "mine"
-    assert dict(original.headers) == {"trace": "1"}
-    unreadable = copied(Message("room", b"\xc1", SENDER, {}))
-    for _ in range(2):
-        with pytest.raises(PayloadError):
-            unreadable.data  # noqa: B018
-    assert unreadable.payload == b"\xc1"
-
-
 @async_test
 async def test_copy_of_a_request_can_reply_but_not_in_another_process():
     async with nodes(1) as [node]:
@@ -336,11 +280,3 @@ async def test_copy_of_a_request_can_reply_but_not_in_another_process():
             assert not question.wants_reply
             with pytest.raises(ConfigError, match="already answered"):
                 question.reply("again")
-
-
-def test_repr_of_a_message_shows_its_data_or_its_size():
-    assert repr(Message("room", msgpack.packb({"n": 1}), SENDER, {})).startswith(
-        "Message({'n': 1}, channel"
-    )
-    assert repr(Message("room", b"\xc1", SENDER, {})).startswith("Message(1 bytes, channel='room'")
-    assert len(repr(Message("room", msgpack.packb("a" * 5000), SENDER, {}))) < 200

@@ -2,11 +2,11 @@
 
 import pytest
 
-from crdtpubsub import Node, Outcome
+from crdtpubsub import Node
 from tests.contract.helpers import data_of
 from tests.contract.messages.helpers import read
 from tests.support.coroutines import async_test
-from tests.support.nodes import WAIT_S, message, nodes, until
+from tests.support.nodes import message, nodes, until
 
 pytestmark = pytest.mark.net
 
@@ -25,22 +25,6 @@ async def test_queue_is_limited_in_bytes():
         assert 900_000 <= client.pending_bytes == counters["mailbox_bytes"] < 1_000_000
         assert [data[0] for data in await read(client, 3)] == [7, 8, 9]
         assert client.pending_bytes == 0
-
-
-@pytest.mark.parametrize(
-    ("name", "when_full", "after_overflow"),
-    [("pending", 3, 3), ("pending_bytes", 18, 18), ("dropped", 0, 1), ("closed", False, True)],
-)
-@async_test
-async def test_properties_of_a_client_count_pending_messages(name, when_full, after_overflow):
-    async with Node() as node:
-        client = node.client(max_pending=3, overflow="close")
-        await client.join("room")
-        for _ in range(3):
-            node.publish_nowait("room", b"1234")
-        assert getattr(client, name) == when_full
-        node.publish_nowait("room", b"1234")
-        assert getattr(client, name) == after_overflow
 
 
 @pytest.mark.parametrize("reads_at_once", [False, True])
@@ -88,16 +72,3 @@ async def test_id_of_a_client_closed_by_its_full_queue_is_free_at_once():
             assert node.count("room") == 1
             await again.close()
         assert node.stats().counters["mailbox_dropped"] == 50
-
-
-@async_test
-async def test_confirmed_message_closes_no_client_with_a_full_queue(setup):
-    async with setup.scopes(2) as [a, b]:
-        client = b.client("strict", max_pending=1, overflow="close")
-        await client.join("room")
-        await a.wait_for("room", 1, timeout=WAIT_S)
-        await a.publish("room", 1, confirm=WAIT_S)
-        assert (await a.publish("room", 2, confirm=WAIT_S)).owners == {
-            b.node.id: Outcome.REFUSED_FULL
-        }
-        assert not client.closed

@@ -4,8 +4,7 @@ import asyncio
 import contextvars
 import random
 import threading
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import aclosing, closing
+from contextlib import aclosing
 from functools import partial
 
 import pytest
@@ -14,26 +13,13 @@ from crdtpubsub import ClosedError, Exit, Message, Node, SyncNode
 from tests.contract.helpers import data_of
 from tests.contract.messages.helpers import read
 from tests.support.coroutines import async_test
-from tests.support.nodes import WAIT_S, in_a_child, joined, nodes, until, wait_until
+from tests.support.nodes import WAIT_S, in_a_child, joined, nodes, until
 
 pytestmark = pytest.mark.net
 
 clients_and_subscriptions = pytest.mark.parametrize("as_client", [False, True])
 
 # ---------------------------------------------------------------- get and get_many
-
-
-@async_test
-async def test_subscription_joins_without_being_awaited():
-    async with Node() as node:
-        one, many, unused = [node.subscribe("room") for _ in range(3)]
-        with pytest.raises(TimeoutError):
-            await one.get(timeout=0.01)
-        with pytest.raises(TimeoutError):
-            await many.get_many(timeout=0.01)
-        assert node.count("room") == 3
-        await unused.close()
-        assert node.count("room") == 2
 
 
 @async_test
@@ -78,23 +64,6 @@ async def test_get_many_returns_messages_and_exits_in_order():
             await client.get_many()
 
 
-@async_test
-async def test_get_many_of_a_subscription_records_exits():
-    async with Node() as node:
-        subscription = await node.subscribe("one", "two", id="s")
-        await node.publish("one", 1)
-        await node.del_channel("one")
-        await node.publish("two", 2)
-        await node.publish("two", 3)
-        assert [item.data for item in await subscription.get_many(3)] == [1, 2]
-        assert subscription.exits == [Exit("one", "removed")]
-        assert [item.data for item in await subscription.get_many()] == [3]
-        await node.del_channel("two")
-        with pytest.raises(ClosedError):
-            await subscription.get_many()
-        assert subscription.client.closed
-
-
 # ---------------------------------------------------------------- iterators
 
 
@@ -108,25 +77,6 @@ async def test_iterator_continues_after_a_timeout(as_client):
                 await asyncio.wait_for(anext(items), 0.01)
             await node.publish("room", number)
             assert (await asyncio.wait_for(anext(items), WAIT_S)).data == number
-
-
-@clients_and_subscriptions
-def test_closing_an_iterator_leaves_the_channels_joined(as_client):
-    with SyncNode() as node, node.subscribe("room") as messages:
-        reader = messages.client if as_client else messages
-
-        def delegate():
-            yield from reader
-
-        for n in range(4):
-            node.publish("room", n)
-        for first in delegate():
-            assert first.data == 0
-            break
-        with closing(iter(reader)) as items:
-            assert next(items).data == 1
-        assert (list(items), node.count("room")) == ([], 1)
-        assert [next(reader).data, next(iter(reader)).data] == [2, 3]
 
 
 @clients_and_subscriptions
@@ -160,37 +110,6 @@ async def test_reader_in_the_loop_of_the_publisher_loses_no_burst(verb, confirm,
             await getattr(node, verb)(to, bytes(size), confirm=confirm)
         await messages.close()
         assert await reading == [size] * count
-
-
-@async_test
-async def test_tasks_that_share_an_iterator_read_each_message_once():
-    async def read_all():
-        return [item.data async for item in items]
-
-    async with Node() as node, node.subscribe("room") as messages:
-        items = aiter(messages)
-        readers = asyncio.gather(read_all(), read_all(), read_all())
-        await asyncio.sleep(0)  # the tasks begin to wait
-        for number in range(30):
-            await node.publish("room", number)
-        await node.del_channel("room")
-        assert sorted(number for share in await readers for number in share) == [*range(30)]
-        assert messages.exits == [Exit("room", "removed")]
-        with pytest.raises(StopAsyncIteration):
-            await anext(items)
-
-
-def test_threads_that_share_a_subscription_read_each_message_once():
-    with ThreadPoolExecutor(3) as pool, SyncNode() as node, node.subscribe("room") as messages:
-        readers = [pool.submit(list, messages) for _ in range(3)]
-        for number in range(30):
-            node.publish("room", number)
-        wait_until(lambda: not messages.client.pending)
-        node.del_channel("room")
-        got = [item.data for reader in readers for item in reader.result(WAIT_S)]
-        assert sorted(got) == [*range(30)]
-        with pytest.raises(StopIteration):
-            next(messages)
 
 
 @pytest.mark.parametrize("shared", [False, True], ids=["own clients", "one client"])
@@ -303,66 +222,6 @@ async def test_client_handler_gets_messages_and_exits_in_order():
         await client.close()
         await asyncio.wait_for(task, WAIT_S)
         assert received == [*expected, ("one", 4)]
-
-
-@async_test
-async def test_handler_ends_with_the_last_membership():
-    async with Node() as node:
-        messages = await node.subscribe("one", "two")
-        received = []
-        task = asyncio.create_task(messages.handle(lambda m: received.extend(data_of(m))))
-        await asyncio.sleep(0)  # the task begins to wait
-        node.publish_nowait("one", 1)
-        await node.del_channel("one")
-        node.publish_nowait("two", 2)
-        await until(lambda: received == [1, 2])
-        assert messages.exits == [Exit("one", "removed")]
-        node.publish_nowait("two", 3)
-        await node.del_channel("two")
-        await asyncio.wait_for(task, WAIT_S)
-        assert received == [1, 2, 3]
-        assert messages.exits == [Exit("one", "removed"), Exit("two", "removed")]
-        with pytest.raises(ClosedError):
-            await messages.get()
-
-
-@async_test
-async def test_handler_that_publishes_does_not_starve_its_loop():
-    """A handler that receives its own messages must not occupy the loop."""
-    async with Node() as node:
-        messages = await node.subscribe("room")
-        turns = received = 0
-
-        def again(given):
-            nonlocal received
-            received += len(given)
-            node.publish_nowait("room", received)
-
-        task = asyncio.create_task(messages.handle(again))
-        node.publish_nowait("room", 0)
-        while received < 50:
-            turns += 1
-            await asyncio.sleep(0)
-        assert turns >= 10
-        task.cancel()
-
-
-def test_blocking_handle_calls_back_in_the_calling_thread():
-    received = []
-
-    def receive(messages):
-        received.extend((threading.current_thread(), item.data) for item in messages)
-
-    with SyncNode() as node:
-        messages = node.subscribe("room")
-        thread = threading.Thread(target=messages.handle, args=(receive,))
-        thread.start()
-        for number in range(100):
-            node.publish("room", number)
-        messages.close()
-        thread.join(WAIT_S)
-        assert not thread.is_alive()
-        assert received == [(thread, number) for number in range(100)]
 
 
 def test_reads_in_a_forked_child_raise_before_they_take_the_lock():

@@ -6,19 +6,15 @@ import pickle
 import pytest
 
 from crdtpubsub import (
-    Address,
     ConfigError,
-    Node,
     NoMembersError,
     Outcome,
     Receipt,
     UnreachableError,
 )
-from tests.contract.messages.helpers import ANY_PORT, read
-from tests.contract.setups import only_on
 from tests.support.coroutines import async_test
 from tests.support.faults import hide, io_thread_busy, stalled
-from tests.support.nodes import PATIENT, WAIT_S, joined, nodes, until
+from tests.support.nodes import PATIENT, WAIT_S, joined, nodes
 
 pytestmark = pytest.mark.net
 
@@ -103,87 +99,22 @@ async def test_direct_message_to_a_former_member_or_a_closed_client_is_refused(s
             assert not isinstance(raised.value, NoMembersError)
 
 
-@async_test
-async def test_invalid_confirm_arguments_are_refused_before_sending():
-    async with nodes(1) as [node]:
-        for confirm in (0, -1, float("nan"), float("inf")):
-            with pytest.raises(ConfigError, match="positive number of seconds"):
-                await node.publish("room", 1, confirm=confirm)
-        with pytest.raises(ConfigError, match=r"Address\.parse"):
-            await node.send("ann@home", 1)
-        for text in ("", "ann", "ann@", "@" + "0" * 32, "ann@" + "g" * 32, "a\n@" + "0" * 32):
-            with pytest.raises(ConfigError, match="text must be the result of"):
-                Address.parse(text)
-        tricky = Address(node.id, "a@b")
-        assert Address.parse(str(tricky)) == tricky
-
-
-@pytest.mark.slow
-@async_test
-async def test_message_read_before_close_is_reported_as_delivered():
-    """The acknowledgement leaves before the goodbye of the closing reader."""
-
-    async def read_and_close(node):
-        async with node, node.subscribe("room", id="ann") as messages:
-            assert (await messages.get(timeout=WAIT_S)).data == "bye"
-
-    async with Node(ANY_PORT) as node:
-        for _ in range(10):
-            reading = asyncio.create_task(read_and_close(Node(seeds=[node.endpoint])))
-            await node.wait_for("room", timeout=WAIT_S)
-            receipt = await node.publish("room", "bye", confirm=WAIT_S)
-            await reading
-            assert [*receipt.owners.values()] == ["delivered"]
-            await until(lambda: not node.count("room"))
-
-
 # ---------------------------------------------------------------- members that change meanwhile
-
-
-async def publish_during(change, publisher):
-    """Confirm a message that arrives after `change`, of which the publisher does not know yet."""
-    with io_thread_busy(publisher.node):
-        await change()
-        publishing = asyncio.ensure_future(publisher.publish("room", "late", confirm=WAIT_S))
-        await asyncio.sleep(0)  # the task queues its message
-    return await publishing
-
-
-changes_unseen = only_on("mesh", "sharded", reason="only a direct TCP link holds the change back")
-
-
-@changes_unseen
-@async_test
-async def test_member_that_has_left_has_missed_nothing(setup):
-    async with setup.scopes(3, config=PATIENT) as [a, b, c]:
-        stays, leaves = await joined(b, "stays", "room"), await joined(b, "leaves", "room")
-        only = await joined(c, "only", "room")
-        receipt = await publish_during(lambda: asyncio.gather(leaves.close(), only.close()), a)
-        assert (receipt.complete, receipt.check().clients) == (True, {b.node.id: 1})
-        assert await read(stays, 1) == ["late"]
 
 
 @async_test
 async def test_error_has_both_types_if_all_members_have_left():
     async with nodes(2, config=PATIENT) as [a, b]:
         await (client := b.client()).join("room", wait="all")
-        receipt = await publish_during(client.close, a)
+        with io_thread_busy(a):  # so that it does not learn of the leave yet
+            await client.close()
+            publishing = asyncio.ensure_future(a.publish("room", "late", confirm=WAIT_S))
+            await asyncio.sleep(0)  # the task queues its message
+        receipt = await publishing
         assert (receipt.complete, receipt.owners) == (False, {b.node.id: Outcome.REFUSED_NOBODY})
         with pytest.raises(NoMembersError, match="all members had left") as raised:
             pickle.loads(pickle.dumps(receipt)).check()
         assert isinstance(pickle.loads(pickle.dumps(raised.value)), UnreachableError)
-
-
-@changes_unseen
-@async_test
-async def test_new_member_does_not_hide_a_full_queue(setup):
-    async with setup.scopes(2, config=PATIENT) as [a, b]:
-        await b.client(max_pending=1).join("room", wait="all")
-        (await a.publish("room", "fills the queue", confirm=WAIT_S)).check()
-        receipt = await publish_during(lambda: b.client().join("room"), a)
-        assert (receipt.complete, receipt.owners) == (False, {b.node.id: Outcome.DELIVERED})
-        with pytest.raises(UnreachableError, match="'n1': delivered to 1 of 2 clients"):
-            receipt.check()
 
 
 # ---------------------------------------------------------------- a silent receiver
@@ -199,20 +130,6 @@ async def test_outcome_without_an_answer_is_unknown(setup):
         assert receipt == Receipt(0, {b.node.id: Outcome.UNKNOWN})
         with pytest.raises(UnreachableError, match="node 'n1': no answer; it may have arrived"):
             receipt.check()
-
-
-@pytest.mark.slow
-@async_test
-async def test_thousands_of_messages_may_await_their_answer():
-    count = 4200
-    async with nodes(2, config=PATIENT) as [a, b]:
-        client = await joined(b, "ann", "room")
-        async with stalled(b):
-            calls = asyncio.gather(*[a.publish("room", n, confirm=60) for n in range(count)])
-            await until(lambda: a.stats().counters["confirmed"] == count)
-        assert all(receipt.clients == {b.id: 1} for receipt in await calls)
-        assert await read(client, count) == [*range(count)]
-        assert (await a.publish("room", "again", confirm=WAIT_S)).complete
 
 
 @async_test

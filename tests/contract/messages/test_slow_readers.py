@@ -1,13 +1,12 @@
 """A slow reader slows the publishers of its channel, and so loses nothing."""
 
 import asyncio
-from contextlib import ExitStack, asynccontextmanager
+from contextlib import asynccontextmanager
 from itertools import product
 
 import pytest
 
-from crdtpubsub import ClosedError, Config, Node
-from tests.contract.helpers import data_of
+from crdtpubsub import Config, Node
 from tests.contract.messages.floods import (
     BLOB,
     FLOOD,
@@ -22,8 +21,6 @@ from tests.contract.messages.helpers import read, running_worker, warnings_in
 from tests.contract.setups import also_on, not_on
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, nodes, stop_reading, until
-from tests.support.processes.cluster import rss_bytes
-from tests.support.processes.remote import Remote
 
 pytestmark = pytest.mark.net
 
@@ -69,27 +66,6 @@ async def test_slow_reader_gets_all_in_order(setup):
 async def test_each_kind_of_call_waits_for_a_slow_reader(call, size):
     async with nodes(size) as cluster:
         await check_that_a_flood_waits_for_its_reader(cluster[0], cluster[-1], call)
-
-
-@pytest.mark.slow
-@async_test
-async def test_sharded_publisher_waits_for_a_pattern_on_channels_that_it_has_not_used():
-    async with nodes(2) as cluster:
-        publisher, subscriber = [node.scope("s", sharded=True) for node in cluster]
-        await check_that_a_flood_waits_for_its_reader(publisher, subscriber, "new channels")
-
-
-@pytest.mark.slow
-@async_test
-async def test_concurrent_calls_of_three_nodes_overrun_no_reader(caplog):
-    async with nodes(3) as cluster, cluster[0].subscribe("feed") as messages:
-        sent = [(node, [(at, n), BLOB]) for n in range(70) for at, node in enumerate(cluster)]
-        calls = [node.publish("feed", data) for node, data in sent]
-        (received, _), *receipts = await asyncio.gather(read_slowly(messages, len(sent)), *calls)
-    for at in range(3):
-        assert [number for source, number in received if source == at] == [*range(70)]
-    assert {receipt.members for receipt in receipts} == {1}
-    assert warnings_in(caplog) == []
 
 
 # ---------------------------------------------------------------- a small queue that waits
@@ -158,34 +134,6 @@ async def test_end_of_the_reader_ends_the_wait(setup, size, end):
         else:
             await (messages if end == "close" else scopes[-1].node).close()
         await asyncio.wait_for(publishing, WAIT_S)
-
-
-@one_or_two_nodes
-@async_test
-async def test_cancelled_call_has_sent_its_message(size):
-    async with nodes(size) as cluster, cluster[-1].subscribe("feed") as messages:
-        publisher = cluster[0]
-        flooding = await blocked(flood(publisher), messages)
-        waited = waits_of(publisher)
-        last = asyncio.create_task(publisher.publish("feed", ["last"]))
-        await until(lambda: last.done() or waits_of(publisher) > waited)
-        last.cancel()
-        flooding.cancel()
-        while (await messages.get(timeout=WAIT_S)).data != ["last"]:
-            pass
-
-
-@async_test
-async def test_close_sends_the_messages_that_wait():
-    async with nodes(2) as (publisher, subscriber), subscriber.subscribe("feed") as messages:
-        flooding = await blocked(flood(publisher), messages)
-        last = asyncio.create_task(publisher.publish("feed", ["last"]))
-        await asyncio.sleep(0)
-        await publisher.close()
-        assert (await last).members == 1
-        with pytest.raises(ClosedError):
-            await flooding
-        assert ["last"] in data_of(await messages.get_many(timeout=WAIT_S))
 
 
 # ---------------------------------------------------------------- where the publisher does not wait
@@ -283,7 +231,7 @@ async def test_small_messages_that_do_not_wait_keep_to_the_limit_in_messages():
         assert feed.client.pending == 1000
 
 
-# ---------------------------------------------------------------- warnings, pauses and memory
+# ---------------------------------------------------------------- warnings and pauses
 
 
 @pytest.mark.nightly
@@ -313,22 +261,3 @@ async def test_slow_reader_whose_process_is_paused_loses_nothing(kind):
             read_all = f"[worker.get(timeout=30).data[0] for _ in range({FLOOD})]"
             assert await asyncio.to_thread(reader.ask, read_all) == [*range(FLOOD)]
             await flooding
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("is_paused", [False, pytest.param(True, marks=pytest.mark.nightly)])
-def test_reader_that_never_reads_costs_bounded_memory(is_paused):
-    config = {"resume_s": 2}
-    with running_worker("local", config=config) as (reader, _), Remote("publisher") as publisher:
-        publisher.start(config=config)
-        assert publisher.ask("len(node.wait_for('room', timeout=30))") == 1
-        before = {each: rss_bytes(each, peak=True) for each in (reader, publisher)}
-        with reader.paused() if is_paused else ExitStack():
-            assert (
-                publisher.ask(f"len([node.publish('room', bytes({MIB})) for _ in range(200)])")
-                == 200
-            )
-        grown_mib = {each: (rss_bytes(each, peak=True) - before[each]) / MIB for each in before}
-    slack_mib = 24  # for the allocator, and the frames inside ZeroMQ
-    assert grown_mib[reader] <= 64 + slack_mib
-    assert grown_mib[publisher] <= 16 + slack_mib

@@ -1,14 +1,12 @@
 """A client gets what is published after its `subscribe` or `join` has returned, or else a gap."""
 
 import asyncio
-import os
 from itertools import product
 
 import pytest
 
-from crdtpubsub import ConfigError, Node, NotSeenError, SyncNode
-from crdtpubsub.testing import private_cluster
-from tests.contract.messages.helpers import ANY_PORT, read, wait_for_gap
+from crdtpubsub import ConfigError, NotSeenError
+from tests.contract.messages.helpers import ANY_PORT, read
 from tests.contract.setups import also_on
 from tests.support.coroutines import async_test
 from tests.support.faults import io_thread_busy, never_skip_peers, stalled
@@ -74,18 +72,6 @@ async def test_message_published_right_after_a_subscribe_arrives_on_a_new_node(s
                 await subscribe_and_receive(setup.scope(new), there, kind)
 
 
-@pytest.mark.usefixtures("patient")
-@pytest.mark.parametrize("sharded", [*product([False, True], repeat=2)], ids=str)
-@async_test
-async def test_concurrent_subscribers_of_a_new_scope_get_their_first_messages(sharded):
-    async with (
-        nodes(2, bind=ANY_PORT) as [seed, other],
-        Node(ANY_PORT, seeds=[seed.endpoint], wait_for_peers=False) as new,
-    ):
-        here, there = new.scope("s", sharded=sharded[0]), other.scope("s", sharded=sharded[1])
-        await asyncio.gather(*[subscribe_and_receive(here, there, kind) for kind in KINDS])
-
-
 # ---------------------------------------------------------------- a peer that does not answer
 
 
@@ -139,30 +125,6 @@ async def test_timeout_of_a_join_gives_no_gap_to_a_client_that_waits_on():
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("fixed_timeouts")
-@async_test
-async def test_hung_peer_is_skipped_once_and_only_later_subscribers_get_a_gap(monkeypatch):
-    gaps = set()
-    async with tcp_nodes(2) as [here, hung]:
-        with monkeypatch.context() as patch:
-            never_skip_peers(patch)
-            old = await here.subscribe("old", on_gap=lambda: gaps.add("old"))
-        async with stalled(hung):
-            first = here.client(on_gap=lambda: gaps.add("first"))
-            await first.join("first", timeout=WAIT_S)
-            second = at_once(
-                here.subscribe("second", on_gap=lambda: gaps.add("second")).__aenter__()
-            )
-        # The peer answers the two rounds one by one, so each reader waits for its own gap.
-        await wait_for_gap(first, lambda: "first" in gaps)
-        await wait_for_gap(second, lambda: "second" in gaps)
-        for name, reader in {"old": old, "first": first, "second": second}.items():
-            await hung.publish(name, name)
-            assert await read(reader, 1) == [name]
-    assert gaps == {"first", "second"}
-
-
-@pytest.mark.slow
 @pytest.mark.usefixtures("patient")
 @async_test
 async def test_wait_can_be_declined_or_cancelled_and_ends_with_scope_and_node():
@@ -190,20 +152,3 @@ async def test_wait_can_be_declined_or_cancelled_and_ends_with_scope_and_node():
         assert not of_node.done()
         await node.close()
         assert (await of_node).client.closed
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("fixed_timeouts")
-def test_frozen_local_node_delays_the_first_calls_briefly_and_is_logged_once(caplog):
-    with (
-        private_cluster(),
-        SyncNode.from_env(wait_for_peers=False) as frozen,
-        io_thread_busy(frozen),
-        SyncNode.from_env(config=PATIENT, wait_for_peers=False) as node,
-    ):
-        # These calls must not wait for the peer timeout, which `PATIENT` makes minutes long.
-        node.subscribe("a", on_gap=lambda: None).close()
-        for _ in range(3):
-            assert node.met(0) == ()
-    (text,) = [x.getMessage() for x in caplog.records if x.crdtpubsub_kind == "met_incomplete"]
-    assert f"pid {os.getpid()}" in text

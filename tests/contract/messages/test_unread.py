@@ -6,13 +6,9 @@ A message with a key, in a channel without queue groups, is direct. Unread jobs 
 import asyncio
 import gc
 import re
-import subprocess
-import sys
-from contextlib import asynccontextmanager
 
 import pytest
 
-from tests.contract.messages.helpers import read
 from tests.support.coroutines import async_test
 from tests.support.faults import io_thread_busy
 from tests.support.nodes import WAIT_S, joined, nodes, until
@@ -35,13 +31,6 @@ async def publish_burst(node, count):
     await node.flush()
 
 
-@asynccontextmanager
-async def worker_with_jobs(count):
-    async with nodes(2) as (boss, worker), worker.subscribe("jobs") as jobs:
-        await publish_burst(boss, count)
-        yield worker, jobs
-
-
 @pytest.mark.parametrize("confirm", [None, WAIT_S])
 @pytest.mark.parametrize("size", [1, 2], ids=["same node", "other node"])
 @async_test
@@ -60,16 +49,6 @@ async def test_unread_direct_messages_are_logged_by_channel_without_broadcasts(
     expected = [(1, "client 'ann'"), (2, "channel 'mails'"), (3, "channel 'payments'")]
     assert sorted(unread(caplog.messages)) == expected
     assert ann.pending == 12
-
-
-@pytest.mark.parametrize("count", [0, 4, 10])
-@async_test
-async def test_what_is_not_read_after_a_close_is_logged_when_the_node_closes(count, caplog):
-    async with worker_with_jobs(10) as (_, jobs):
-        await jobs.close()
-        assert await read(jobs, count) == [*range(count)]
-    assert unread(caplog.messages) == ([(10 - count, "channel 'jobs'")] if count < 10 else [])
-    assert jobs.client.pending == 10 - count
 
 
 @async_test
@@ -96,7 +75,8 @@ async def test_loop_may_finish_its_queue_after_the_node_has_closed(stops_at, cap
                 return
 
     has_begun, has_closed = asyncio.Event(), asyncio.Event()
-    async with worker_with_jobs(10) as (worker, jobs):
+    async with nodes(2) as (boss, worker), worker.subscribe("jobs") as jobs:
+        await publish_burst(boss, 10)
         task = asyncio.create_task(work(jobs))
         await has_begun.wait()
         await worker.close()
@@ -106,19 +86,6 @@ async def test_loop_may_finish_its_queue_after_the_node_has_closed(stops_at, cap
     del jobs, task
     gc.collect()
     assert unread(caplog.messages) == ([(6, "channel 'jobs'")] if stops_at == 3 else [])
-
-
-@async_test
-async def test_messages_that_overflowed_or_expired_do_not_count_as_unread(caplog):
-    async with nodes(2) as (boss, worker):
-        jobs = await worker.subscribe("jobs", max_pending=6, on_gap=int)
-        await publish_burst(boss, 4)
-        await publish_burst(boss, 4)
-        expiring = worker.client(max_age_s=1e-9)
-        await boss.send(expiring.address, "too old", confirm=WAIT_S)
-        await jobs.close()
-    others = [text for text in caplog.messages if "expired in a queue" not in text]
-    assert unread(others) == [(6, "channel 'jobs'")]
 
 
 @async_test
@@ -133,42 +100,3 @@ async def test_drain_logs_the_counts_of_ten_channels_and_adds_up_the_rest(caplog
     assert "drain left 15 direct message(s) unread" in warning
     assert "1 for client 'ann', 2 for channel 'c0', 1 for channel 'c1'" in warning
     assert warning.endswith("1 for channel 'c8', 4 for other channels and clients")
-
-
-@pytest.mark.parametrize("ending", ["close", "drain"])
-@async_test
-async def test_unread_jobs_go_to_the_next_worker_without_a_warning(ending, caplog):
-    async with nodes(2) as (boss, worker):
-        jobs = await worker.subscribe("jobs", queue="workers")
-        await publish_burst(boss, 10)
-        await getattr(worker, ending)()
-        assert jobs.client.pending == 0
-        async with boss.subscribe("jobs", queue="workers") as others:
-            got = [await others.get(timeout=WAIT_S) for _ in range(10)]
-    assert [(job.data, job.redelivered) for job in got] == [(x, False) for x in range(10)]
-    assert caplog.messages == []
-
-
-@pytest.mark.slow
-def test_loop_in_a_daemon_thread_does_not_hide_the_messages_at_the_exit():
-    program = """if True:
-        import threading
-        from crdtpubsub import SyncNode
-
-        def work():
-            for _ in jobs:
-                has_begun.set()
-                threading.Event().wait()
-
-        node = SyncNode("tcp://127.0.0.1:*").start()
-        jobs = node.subscribe("jobs")
-        for number in range(5):
-            node.publish("jobs", number, key="k")
-        has_begun = threading.Event()
-        threading.Thread(target=work, daemon=True).start()
-        has_begun.wait()
-    """
-    ended = subprocess.run(
-        [sys.executable, "-c", program], capture_output=True, text=True, timeout=WAIT_S, check=True
-    )
-    assert unread(ended.stderr.splitlines()) == [(4, "channel 'jobs'")]

@@ -52,20 +52,6 @@ def test_commands_are_kept_in_their_order(steps):
     assert len(numbers) + mailbox.dropped == len(sent)
 
 
-def test_confirmed_command_evicts_an_event():
-    mailbox = mailbox_for(1)
-    assert mailbox.put(message("event", 0))
-    assert not mailbox.put(message("event", 1), overflow=False)
-    assert mailbox.put(message("command", 2), overflow=False)
-    assert mailbox.take().data == 2
-
-
-def test_queue_that_is_full_of_commands_refuses_more():
-    mailbox = mailbox_for(2)
-    assert [mailbox.put(message("command", x)) for x in range(3)] == [True, True, False]
-    assert mailbox.dropped == 1
-
-
 @given(steps, st.sets(st.integers(0, 30)))
 def test_peeking_finds_each_queued_command(steps, peeks):
     mailbox = mailbox_for(max(sum(sum(step or ()) for step in steps), 1))

@@ -6,8 +6,11 @@ from itertools import count
 
 import pytest
 
-from crdtpubsub import ClosedError, Exit, Message, Node, SyncNode, WouldBlockError
+from crdtpubsub import ClosedError, Exit, Message, Node, NodeId, SyncNode, WouldBlockError
+from crdtpubsub._protocol.delivery.jobs.job import Job
+from crdtpubsub._protocol.wire.messages import QueueName
 from crdtpubsub._protocol.wire.payload import pack
+from crdtpubsub._runtime.clients.job_message import build_job_messages
 from crdtpubsub._runtime.clients.mailbox import ClientOptions, Mailbox, QueueTotals
 from crdtpubsub._runtime.clients.message import Run
 from tests.contract.helpers import SENDER, data_of
@@ -240,3 +243,31 @@ async def test_interrupt_anywhere_in_a_read_loses_and_repeats_nothing(first):
             take(number)
             assert [message.data for message in read[number]] == list(range(sent))
         assert node.stats().counters["delivered"] == 3 * sent
+
+
+# ---------------------------------------------------------------- recalled jobs
+
+
+QUEUE = QueueName("shop", "jobs", "workers")
+
+
+def mailbox_with_twelve_jobs():
+    mailbox = Mailbox()
+    loans = [Job(x, b"\x01", {}, b"", 1, 0.0, NodeId("owner"), QUEUE) for x in range(12)]
+    messages = build_job_messages(loans, None, None)
+    for at in range(0, 12, 3):
+        run = Run.of(messages[at : at + 3])
+        mailbox.put_jobs([run], run.count, run.size_bytes, goes_first=False)
+    return mailbox
+
+
+def test_interrupted_recall_removes_all_of_its_jobs_or_none():
+    for place in count():
+        mailbox = mailbox_with_twelve_jobs()
+        is_broken = interrupted(place, partial(mailbox.remove_jobs, {1, 3, 4, 7}))
+        totals = mailbox.queued, mailbox.queued_bytes
+        left = [message.job.id for message in mailbox.take_many(100)]
+        assert totals == (len(left), len(left))
+        assert left == [0, 2, 5, 6, 8, 9, 10, 11] or (is_broken and left == [*range(12)])
+        if not is_broken:
+            break

@@ -1,8 +1,5 @@
 """A client's queue, checked against a naive model, and its use of the node's lock."""
 
-import sys
-import threading
-import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from functools import partial
@@ -13,10 +10,10 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from crdtpubsub import Exit, Message, PayloadError
-from crdtpubsub._protocol.wire.payload import pack, unpack
+from crdtpubsub import Exit, Message
+from crdtpubsub._protocol.engine.effects import GapCause
+from crdtpubsub._runtime.clients.gap_mark import MERGED_CHANNELS_MAX, OVERFLOW_GAP, GapMark
 from crdtpubsub._runtime.clients.mailbox import (
-    READ_STEPS_MAX,
     ClientOptions,
     Mailbox,
     Overflow,
@@ -152,60 +149,6 @@ def test_mailbox_behaves_like_its_model(
     assert mailbox.take() is None
 
 
-def test_headers_count_and_an_empty_queue_takes_any_size():
-    mailbox = Mailbox(
-        options=ClientOptions(max_pending=9, max_pending_bytes=10, overflow="drop_newest")
-    )
-    assert mailbox.put(Message("room", bytes(100), SENDER, {}))
-    assert not mailbox.put(numbered(1))
-    assert mailbox.take() is not None
-    assert mailbox.put(Message("room", b"1", SENDER, {"trace": "1234"}))
-    assert mailbox.pending_bytes == 10
-    assert not mailbox.put(numbered(1))
-    assert mailbox.dropped == 2
-
-
-def test_queue_of_default_size_takes_a_burst_of_small_messages():
-    mailbox = Mailbox(options=ClientOptions(overflow="drop_oldest"))
-    for number in range(1000):
-        assert mailbox.put_run(Run("room", SENDER, [pack([number, n]) for n in range(100)]))
-    assert (len(mailbox), mailbox.dropped) == (100_000, 0)
-    few = Mailbox(options=ClientOptions(max_pending_bytes=10000, overflow="drop_oldest"))
-    for number in range(2000):
-        few.put(numbered(number % 10))
-    assert (len(few), few.dropped) == (1024, 976)
-
-
-def test_full_queue_of_small_messages_needs_little_memory():
-    """Messages that are dropped are not unpacked first."""
-    mailbox = Mailbox(options=ClientOptions(max_pending_bytes=1024 * 1024, overflow="drop_oldest"))
-    pack({"n": 0})  # creates the packers, whose buffers would count
-    tracemalloc.start()
-    try:
-        for number in range(200):
-            run = Run("room", SENDER, [pack({"n": number * 100 + n}) for n in range(100)])
-            assert mailbox.put_run(run)
-        del run
-        taken_bytes, _ = tracemalloc.get_traced_memory()
-    finally:
-        tracemalloc.stop()
-    assert (len(mailbox), mailbox.dropped) == (8192, 20_000 - 8192)
-    assert (taken_bytes - mailbox.pending_bytes) / len(mailbox) < 100
-
-
-@pytest.mark.parametrize("pad", [b"", bytes(5000)], ids=["small", "big"])
-def test_one_unreadable_message_in_a_batch_leaves_the_others(pad):
-    for payloads in ([pack(1), b"\xc1", pack(pad)], [pack(1), pack(2), pack(pad)]):
-        for payload, message in zip(
-            payloads, Run("room", SENDER, payloads).messages(), strict=True
-        ):
-            if payload == b"\xc1":
-                with pytest.raises(PayloadError):
-                    _ = message.data
-            else:
-                assert message.data == unpack(payload)
-
-
 @pytest.mark.parametrize("at_most", [1, 7, 300])
 def test_reading_a_run_in_small_parts_takes_linear_time(at_most, monkeypatch):
     copied = []
@@ -236,54 +179,6 @@ def test_wake_up_just_before_subscribing_is_not_lost():
     assert rung == ["a"]
 
 
-@pytest.mark.slow
-def test_reader_beside_a_full_queue_does_not_stop_the_node():
-    """`drop_oldest` looks at the oldest item while a reader in another thread takes it."""
-    lock = CoreLock(lambda: None)
-    mailbox = Mailbox(
-        fan_out=QueueTotals(lock=lock), options=ClientOptions(max_pending=1, overflow="drop_oldest")
-    )
-    taken = []
-    done = threading.Event()
-
-    def read():
-        while not done.is_set() or len(mailbox):
-            if (item := mailbox.take()) is not None:
-                taken.append(item)
-
-    interval_s = sys.getswitchinterval()
-    sys.setswitchinterval(1e-6)
-    reader = threading.Thread(target=read)
-    reader.start()
-    try:
-        for number in range(60_000):
-            with lock:
-                mailbox.put(Message("room", b"", SENDER, {}))
-                if number % 3 == 0:
-                    mailbox.put_exit(Exit("room", "removed"))
-    finally:
-        done.set()
-        reader.join()
-        sys.setswitchinterval(interval_s)
-    exits = [item for item in taken if isinstance(item, Exit)]
-    assert len(exits) == 20_000, "an Exit is never dropped"
-    assert len(taken) - len(exits) + mailbox.dropped == 60_000
-    assert mailbox.put(Message("room", b"", SENDER, {}))
-
-
-def test_has_batch_stays_set_until_all_is_queued():
-    """A reader in another thread must wait for the rest, because no wake-up follows."""
-    due_meanwhile = []
-    mailbox = Mailbox(
-        fan_out=QueueTotals(lambda *_: due_meanwhile.append(mailbox.has_batch)),
-        options=ClientOptions(max_pending=2),
-    )
-    mailbox.has_batch = True
-    mailbox.put_singly(Run("room", SENDER, [b"1", b"2", b"3"]))
-    assert due_meanwhile == [True]
-    assert not mailbox.has_batch
-
-
 class ObservedLock(CoreLock):
     """Calls `before` ahead of each acquisition that may wait."""
 
@@ -294,19 +189,6 @@ class ObservedLock(CoreLock):
     def __enter__(self):
         self.before()
         return super().__enter__()
-
-
-@pytest.mark.parametrize("expired", [False, True])
-def test_read_of_a_long_queue_releases_the_lock_in_between(expired):
-    lengths, total = [], 3 * READ_STEPS_MAX
-    totals = QueueTotals(lock=ObservedLock(lambda: lengths.append(len(mailbox))))
-    mailbox, messages = Mailbox(fan_out=totals), [*map(numbered, range(total))]
-    if expired:
-        mailbox.limit_age(1e-9)
-    for message in messages:
-        mailbox.put(message)
-    assert mailbox.take_many(total) == ([] if expired else messages)
-    assert lengths == [*range(total, 0, -READ_STEPS_MAX)]
 
 
 @pytest.mark.parametrize("batched", [False, True])
@@ -326,24 +208,47 @@ def test_reader_waits_in_line_for_the_lock(batched):
         assert not holder.submit(lock.held_here).result()
 
 
-def test_batch_that_begins_while_its_client_closes_is_not_read():
+# ---------------------------------------------------------------- the causes of gaps
+
+
+PAUSE = GapMark(GapCause.PAUSE)
+EXIT = Exit("room", "removed")
+
+
+def skipped(*channels):
+    return GapMark(GapCause.SUBSCRIBE, frozenset(channels))
+
+
+def reported_for(items):
+    gaps = []
     mailbox = Mailbox()
-    mailbox.shut()
-    mailbox.has_batch = True
-    mailbox.forget()
-    assert (mailbox.take(), mailbox.take_many(9)) == (None, [])
+    mailbox.on_gap = lambda: gaps.append(mailbox.reported_gap)
+    for item in items:
+        if item is EXIT:
+            mailbox.put_exit(item)
+        else:
+            mailbox.put_gap(item)
+    while mailbox.ready():
+        mailbox.take()
+    return gaps
 
 
-@pytest.mark.parametrize("at_most", [1, 2, 9])
-@pytest.mark.parametrize("expiring", [False, True])
-def test_payloads_are_unpacked_without_the_lock(at_most, expiring, monkeypatch):
-    totals, locked = QueueTotals(), []
-    totals.expiring = expiring
-    monkeypatch.setattr(
-        "crdtpubsub._runtime.clients.message.unpack_many",
-        lambda _: locked.append(totals.lock.held_here()),
-    )
-    mailbox = Mailbox(fan_out=totals)
-    mailbox.put_run(Run("room", SENDER, [pack(n) for n in range(3)]))
-    assert [message.data for message in mailbox.take_many(at_most)] == [0, 1, 2][:at_most]
-    assert locked == [False]
+@pytest.mark.parametrize(
+    ("queued", "expected"),
+    [
+        ([skipped("a"), EXIT, PAUSE, EXIT, skipped("b")], [skipped("a"), PAUSE, skipped("b")]),
+        ([skipped("a"), skipped("b")], [skipped("a", "b")]),
+        ([skipped("a"), PAUSE], [PAUSE]),
+        ([PAUSE, skipped("a")], [PAUSE]),
+        ([PAUSE, GapMark(GapCause.SENDER)], [PAUSE]),
+        ([PAUSE, OVERFLOW_GAP], [OVERFLOW_GAP]),
+        ([OVERFLOW_GAP, PAUSE], [OVERFLOW_GAP]),
+    ],
+)
+def test_only_adjacent_gaps_merge(queued, expected):
+    assert reported_for(queued) == expected
+
+
+def test_gap_of_too_many_channels_concerns_all():
+    full = skipped(*map(str, range(MERGED_CHANNELS_MAX)))
+    assert reported_for([full, skipped("more")]) == [GapMark(GapCause.SUBSCRIBE)]

@@ -1,27 +1,20 @@
 """Waiting readers: a message wakes few of them, and none sleeps beside a message."""
 
 import asyncio
-import signal
-import sys
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
-from queue import SimpleQueue
 
 import pytest
 
-from crdtpubsub import Exit, Node, SyncNode
+from crdtpubsub import Node, SyncNode
 from crdtpubsub._api import reading as reading_module
 from crdtpubsub._runtime.clients.loops import ReadLoop
 from crdtpubsub._runtime.clients.mailbox import Mailbox
-from crdtpubsub._util.concurrency.bell import Bell, QueueBell
-from crdtpubsub._util.concurrency.signals import wait_for_ring
-from crdtpubsub._util.concurrency.threads import next_ring
-from tests.contract.helpers import data_of
+from crdtpubsub._util.concurrency.bell import QueueBell
 from tests.support.coroutines import async_test
-from tests.support.internals import mailbox_of, runtime_of
-from tests.support.nodes import WAIT_S, at_once, nodes, until, wait_until
+from tests.support.internals import core_of, mailbox_of, runtime_of
+from tests.support.nodes import WAIT_S, in_a_child, nodes, until, wait_until
 
 pytestmark = pytest.mark.net
 
@@ -106,36 +99,6 @@ async def test_message_wakes_one_task(read, options, woken):
 
 
 @each_queue
-def test_message_wakes_few_threads(options, woken):
-    got = SimpleQueue()
-    with ThreadPoolExecutor(READERS) as pool, SyncNode() as node:
-        messages = node.subscribe("room", **options)
-        for _ in range(READERS):
-            pool.submit(lambda: [got.put(message.data) for message in messages])
-        wait_until(lambda: sleepers(messages) == READERS)
-        woken.clear()
-        for n in range(MESSAGES):
-            node.publish("room", n)
-            assert got.get(timeout=WAIT_S) == n
-            wait_until(lambda: sleepers(messages) == READERS)
-        assert MESSAGES <= len(woken) <= 10 * MESSAGES
-
-
-@each_queue
-@async_test
-async def test_burst_reaches_tasks_that_stay_busy(options):
-    async with (
-        Node() as node,
-        node.subscribe("room", **options) as messages,
-        reading(messages, [messages.get() for _ in range(READERS)]) as tasks,
-    ):
-        for n in range(MESSAGES):
-            node.publish_nowait("room", n)
-        await until(lambda: sum(task.done() for task in tasks) == MESSAGES)
-        assert sleepers(messages) == READERS - MESSAGES
-
-
-@each_queue
 def test_burst_reaches_threads_that_stay_busy(options):
     with SyncNode() as node, ThreadPoolExecutor(MESSAGES) as pool:
         messages = node.subscribe("room", **options)
@@ -194,53 +157,6 @@ async def test_tasks_of_a_stopped_loop_hold_up_no_message(is_closed):
         loop.close()
 
 
-def test_signal_handler_in_a_waiting_thread_holds_up_no_message():
-    with SyncNode() as node, ThreadPoolExecutor(3) as pool:
-        messages = node.subscribe("room")
-        mailbox_of(messages.client).bell.expect_several()
-
-        def read_behind_the_main_thread(*_):
-            last = pool.submit(messages.get, timeout=2 * WAIT_S)
-            wait_until(lambda: sleepers(messages) == 2)
-            node.publish("room", 1)
-            assert last.result(WAIT_S).data == 1
-            node.publish("room", 2)
-
-        def interrupt():
-            wait_until(lambda: sleepers(messages) == 1)
-            signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR1)
-
-        before = signal.signal(signal.SIGUSR1, read_behind_the_main_thread)
-        try:
-            pool.submit(interrupt)
-            assert messages.get(timeout=WAIT_S).data == 2
-        finally:
-            signal.signal(signal.SIGUSR1, before)
-
-
-def test_iterator_continues_after_a_signal_handler_raised():
-    def raise_alarm(*_):
-        raise LookupError  # as a job runner interrupts a job that takes too long
-
-    def interrupt():
-        wait_until(lambda: sleepers(messages))
-        signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR1)
-
-    before = signal.signal(signal.SIGUSR1, raise_alarm)
-    try:
-        with SyncNode() as node, node.subscribe("room") as messages:
-            items = iter(messages)
-            thread = threading.Thread(target=interrupt)
-            thread.start()
-            with pytest.raises(LookupError):
-                next(items)
-            thread.join()
-            node.publish("room", "after")
-            assert next(items).data == "after"
-    finally:
-        signal.signal(signal.SIGUSR1, before)
-
-
 @async_test
 async def test_polling_a_silent_client_costs_no_memory():
     """A `get` that times out must remove its waker."""
@@ -280,69 +196,6 @@ async def test_drain_does_not_scan_the_readers_at_each_acknowledgement(monkeypat
         assert len(checked) < 3 * 10 * READERS  # one scan at the start, and one at the end
 
 
-def test_item_that_is_given_back_wakes_a_reader():
-    mailbox, rung = Mailbox(), []
-    mailbox.bell.subscribe(lambda: rung.append(1))
-    mailbox.give_back([Exit("room", "removed")])
-    assert rung == [1]
-
-
-# ---------------------------------------------------------------- handlers
-
-
-@async_test
-async def test_handler_is_called_without_waking_its_task():
-    received = []
-    steps = 0
-
-    class Counting:
-        def __await__(self):
-            nonlocal steps
-            for waiter in handle(messages, received.append).__await__():
-                steps += 1
-                yield waiter
-
-    async with Node() as node, node.subscribe("room") as messages:
-        task = asyncio.ensure_future(Counting())
-        await until(lambda: sleepers(messages))
-        before = steps
-        for number in range(10):
-            node.publish_nowait("room", number)
-            await until(lambda: number in received)  # noqa: B023
-        assert (received, steps) == ([*range(10)], before)
-    await asyncio.wait_for(task, WAIT_S)
-
-
-@async_test
-async def test_cancelled_handler_gets_no_more_and_loses_nothing():
-    """It is cancelled before it waits, while it waits, and with a message on its way."""
-    async with Node() as node:
-        messages = await node.subscribe("room")
-        received = []
-
-        def receive(given):
-            received.extend(data_of(given))
-
-        for n in range(12):
-            task = asyncio.create_task(messages.handle(receive))
-            if n % 4:
-                await asyncio.sleep(0)
-            if n % 4 > 1:
-                await until(lambda: sleepers(messages))
-            if n % 4 == 3:
-                node.publish_nowait("room", n)
-                task.cancel()
-            else:
-                task.cancel()
-                node.publish_nowait("room", n)
-            with pytest.raises(asyncio.CancelledError):
-                await task
-            if received[-1:] != [n]:
-                received += data_of(await messages.get_many(timeout=WAIT_S))
-        assert received == list(range(12))
-        assert not sleepers(messages)
-
-
 # ---------------------------------------------------------------- a loop with a backlog
 
 
@@ -370,78 +223,7 @@ async def test_loop_with_a_backlog_lets_other_tasks_run_every_20_ms(kind, clock)
         assert (done, sorted({*seen_at})) == ([*range(10)], [3, 6, 9])
 
 
-@async_test
-async def test_cancelling_a_loop_with_a_backlog_loses_nothing(clock):
-    async with Node() as node, node.subscribe("jobs") as jobs:
-        for number in range(3):
-            await node.publish("jobs", number)
-
-        async def work():
-            async for _ in jobs:
-                clock[0] += 1
-                asyncio.current_task().cancel()
-
-        await asyncio.wait([asyncio.create_task(work())])
-        assert [job.data for job in await jobs.get_many()] == [1, 2]
-
-
-@async_test
-async def test_backlog_can_be_read_without_an_event_loop(clock):
-    def read_all(items):
-        for number in range(3):
-            clock[0] += 1
-            assert at_once(anext(items)).data == number
-
-    async with Node() as node, node.subscribe("jobs") as jobs:
-        for number in range(3):
-            await node.publish("jobs", number)
-        await asyncio.to_thread(read_all, aiter(jobs))
-
-
 # ---------------------------------------------------------------- the bells
-
-
-def test_callback_may_subscribe_again_while_it_is_called():
-    bell, rung = Bell(), []
-
-    def waker():
-        rung.append(1)
-        bell.subscribe(waker)
-
-    bell.subscribe(waker)
-    bell.ring()
-    assert len(rung) == 1
-    bell.ring()
-    assert len(rung) == 2
-
-
-def test_no_ring_is_lost_among_threads():
-    bell, rounds, ends_at = Bell(), 1000, time.monotonic() + 5
-    given = threading.Semaphore(0)
-    stop = threading.Event()
-
-    def ring():
-        while not stop.is_set():
-            bell.ring()
-
-    ringers = [threading.Thread(target=ring) for _ in range(2)]
-    interval_s = sys.getswitchinterval()
-    sys.setswitchinterval(1e-5)
-    for ringer in ringers:
-        ringer.start()
-    try:
-        for _ in range(rounds):
-            # A fresh function each time, as a waiter has it.
-            bell.subscribe(lambda: given.release())  # noqa: PLW0108
-            assert given.acquire(timeout=WAIT_S), "never rung"
-            if time.monotonic() > ends_at:  # on a busy machine, each round waits for a time slice
-                break
-    finally:
-        stop.set()
-        sys.setswitchinterval(interval_s)
-        for ringer in ringers:
-            ringer.join()
-    assert not given.acquire(blocking=False), "rung twice"
 
 
 def test_failing_waker_does_not_block_other_lines():
@@ -454,49 +236,24 @@ def test_failing_waker_does_not_block_other_lines():
     assert (sorted(rung), len(bell)) == ([1, 2], 1)
 
 
-def test_no_item_is_left_among_threads_and_loops():
-    """Each reader takes one item and ends, while others time out all the time."""
-    bell, items, stop = QueueBell(), [], threading.Event()
+# ---------------------------------------------------------------- a forked child
 
-    def ready():
-        return bool(items)
 
-    def take():
+def test_close_in_a_forked_child_does_not_wait_for_the_lock_of_the_parent():
+    is_held, has_forked = threading.Event(), threading.Event()
+
+    def hold_lock():
+        with core_of(node).lock:
+            is_held.set()
+            has_forked.wait()
+
+    with SyncNode("tcp://127.0.0.1:*") as node, node.subscribe("jobs") as jobs:
+        holder = threading.Thread(target=hold_lock)
+        holder.start()
+        is_held.wait()
         try:
-            return bool(items.pop())
-        except IndexError:
-            return False
-
-    def in_thread():
-        while not take():
-            assert next_ring(bell, ready, WAIT_S)
-
-    async def in_task():
-        while not take():
-            await wait_for_ring(bell, ready)
-
-    async def in_loop():
-        await asyncio.wait_for(asyncio.gather(in_task(), in_task(), in_task()), WAIT_S)
-
-    def poll():
-        while not stop.is_set():
-            next_ring(bell, ready, 1e-4)
-
-    interval_s = sys.getswitchinterval()
-    with ThreadPoolExecutor(8) as pool:
-        try:
-            sys.setswitchinterval(1e-5)
-            polling = pool.submit(poll)
-            for _ in range(50):
-                readers = [pool.submit(in_thread) for _ in range(4)]
-                readers += [pool.submit(asyncio.run, in_loop()) for _ in range(2)]
-                for burst in (1, 4, 2, 3):
-                    items += [1] * burst
-                    bell.ring()
-                for reader in readers:
-                    reader.result()
+            (raised,) = in_a_child([jobs.close])
         finally:
-            stop.set()
-            sys.setswitchinterval(interval_s)
-    polling.result()
-    assert (items, len(bell)) == ([], 0)
+            has_forked.set()
+            holder.join()
+    assert "ForkedError" in raised

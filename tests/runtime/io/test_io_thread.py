@@ -10,8 +10,6 @@ from crdtpubsub import NodeId
 from crdtpubsub._crdt.memberset import MemberSet
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.delivery.responses.requests import PendingRequest
-from crdtpubsub._protocol.engine import events as ev
-from crdtpubsub._protocol.engine.membership.growth import FORMING_PEERS
 from crdtpubsub._protocol.engine.membership.peers import PeerState
 from crdtpubsub._protocol.engine.messaging.accounting import numbered
 from crdtpubsub._protocol.wire import messages as msg
@@ -20,7 +18,7 @@ from crdtpubsub._protocol.wire.encode import encode_record, frame
 from crdtpubsub._protocol.wire.header import cluster_tag
 from crdtpubsub._runtime.clients.mailbox import ClientOptions, Mailbox
 from crdtpubsub._runtime.io import thread as loop
-from crdtpubsub._transport.base import BrokerState, Connected, Disconnected, FrameIn, Writable
+from crdtpubsub._transport.base import BrokerState, Connected, Disconnected, FrameIn
 from crdtpubsub.names import DEFAULT_SCOPE
 from tests.protocol.engine.helpers import batch
 from tests.support.coroutines import async_test
@@ -119,20 +117,6 @@ class SteppedNode:
     slept_s = 0.0
 
 
-def test_link_that_drains_while_the_node_closes_gets_the_goodbye(monkeypatch):
-    """It drains in the last iteration of the I/O thread."""
-    here = SteppedNode()
-    here.room = False
-    here.join("hall")
-    here.finish()
-    here.room = True
-    monkeypatch.setattr(loop, "TURN_S", 0.0)
-    here.turn(here.frame_of(*here.large_deltas), Writable(PEER_ENDPOINT))
-    assert here.left()
-    here.loop.shut_down()
-    assert msg.Goodbye() in here.sent
-
-
 def test_frame_is_acknowledged_when_all_of_it_is_delivered(monkeypatch):
     """An acknowledgement after the first slice would cover messages that are not delivered yet."""
     here = SteppedNode()
@@ -201,46 +185,6 @@ def test_busy_node_reads_all_messages_in_one_iteration_but_slices_a_transfer(tur
     here.runtime.core.sender.turn_s = turn_s
     here.turn(here.frame_of(*here.large_deltas))
     assert here.left()
-
-
-def test_forming_cluster_gets_long_iterations_unless_something_waits(monkeypatch):
-    here = SteppedNode()
-    mailbox, core = here.join("hall"), here.runtime.core
-    monkeypatch.setattr(loop, "TURN_S", 0.0)
-    monkeypatch.setattr(loop, "OVERRUN_S", 60.0)
-
-    def takes_one_iteration(*messages):
-        here.turn(here.frame_of(*messages), here.frame_of(msg.Probe(1, ())))
-        done = not here.left()
-        while here.left():
-            here.turn()
-        return done
-
-    assert not takes_one_iteration(msg.Probe(1, ()))
-    for port in range(100, 100 + FORMING_PEERS):
-        core.run_locked(partial(core.engine.cluster.links.connect, f"tcp://127.0.0.1:{port}"))
-    assert takes_one_iteration(msg.Probe(1, ()))
-    assert not takes_one_iteration(*here.large_deltas)
-    mailbox.bell.subscribe(lambda: None)
-    assert not takes_one_iteration(batch(b"", channel="hall"))
-
-
-def test_link_that_lags_and_drains_in_one_iteration_is_not_lagging():
-    here, handled = SteppedNode(), []
-    core = here.runtime.core
-    handle = core.engine.handle
-
-    def record(event, now):
-        handled.append(event)
-        handle(event, now)
-
-    core.engine.handle = record
-    core.sender.links[PEER_ENDPOINT].outbox.lagging = True  # as after a dropped record
-    core.handle(ev.LinkLagging(PEER_ENDPOINT))
-    core.sender.to_drain.add(PEER_ENDPOINT)
-    here.finish()
-    lag = [event for event in handled if not isinstance(event, ev.Tick)]
-    assert lag == [ev.LinkLagging(PEER_ENDPOINT), ev.LinkDrained(PEER_ENDPOINT)]
 
 
 @pytest.mark.parametrize("breaks_at", range(4))

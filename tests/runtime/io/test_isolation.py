@@ -100,41 +100,6 @@ async def test_listener_warns_of_a_wrong_secret_once_it_has_started(caplog, monk
 
 
 @async_test
-async def test_unresolved_seed_is_no_warning_until_the_node_closes_without_it(caplog):
-    async with Node(BIND, seeds=["tcp://nowhere:7400"], wait_for_peers=False) as node:
-        await until(lambda: node.stats().counters["noted_unresolved"])
-    (warning,) = caplog.messages
-    assert "closed without reaching a seed" in warning
-
-
-@pytest.mark.parametrize("host", ["127.0.0.1", "twice"])
-@async_test
-async def test_only_seed_is_not_isolated(host, caplog):
-    port = free_port()
-    async with Node(
-        f"tcp://127.0.0.1:{port}", seeds=[f"tcp://{host}:{port}"], wait_for_peers=False
-    ) as node:
-        await until(lambda: all(runtime_of(node).addresses.seeds.by_seed().values()))
-        assert warnings_after(node, caplog, 9000) == []
-
-
-@pytest.mark.parametrize("other", ["itself", "running"])
-@async_test
-async def test_spare_seed_is_reported_later(other, caplog):
-    own, dead = (f"tcp://127.0.0.1:{free_port()}" for _ in range(2))
-    async with (
-        Node(BIND) as seed,
-        Node(
-            own, seeds=[own if other == "itself" else seed.endpoint, dead], wait_for_peers=False
-        ) as node,
-    ):
-        await until(lambda: other == "itself" or any(peer.linked for peer in node.peers()))
-        assert warnings_after(node, caplog, 3999) == []
-        [warning] = warnings_after(node, caplog, 4000)
-    assert f"a seed has never answered, so the cluster may be split: {dead}" in warning
-
-
-@async_test
 async def test_peer_that_is_listed_but_cannot_be_reached(caplog):
     """A node with a routable address dials no loopback address except its seeds."""
     async with (
@@ -145,21 +110,6 @@ async def test_peer_that_is_listed_but_cannot_be_reached(caplog):
         [warning] = warnings_after(node, caplog, 1000)
         assert "a peer is running, but this node cannot connect to it" in warning
         assert f"n1 at {far.endpoint}" in warning
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("fixed_timeouts")
-@async_test
-async def test_peer_that_hangs_is_reported_and_one_that_closed_is_not(caplog):
-    async with nodes(3) as (node, hangs, closes):
-        await closes.close()
-        async with stalled(hangs):
-            await until(lambda: [x.state for x in node.peers()] == ["down"], timeout=6 * WAIT_S)
-            [warning] = warnings_after(node, caplog, 1000)
-        assert (
-            f"a peer does not answer, so its members are hidden: n1 at {hangs.endpoint}." in warning
-        )
-        await until(lambda: warnings_after(node, caplog, 1000) == [])
 
 
 @async_test

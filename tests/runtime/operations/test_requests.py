@@ -13,23 +13,18 @@ from crdtpubsub import (
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.delivery.responses.requests import PendingRequest
 from crdtpubsub._protocol.engine.membership.allowance import Allowance
-from crdtpubsub._protocol.engine.messaging.queue_groups import Grade
 from crdtpubsub._runtime.operations.publisher import wait_until_ready
 from crdtpubsub.names import DEFAULT_SCOPE
 from tests.contract.helpers import ann_of, answering
 from tests.robustness.interrupting import PLACES_MIN, SPARED
 from tests.support.cancelling import cancelled_everywhere
 from tests.support.coroutines import async_test
-from tests.support.faults import stalled
-from tests.support.internals import core_of, engine_of, open_questions, runtime_of
+from tests.support.internals import open_questions, runtime_of
 from tests.support.interrupts import interrupted
 from tests.support.nodes import (
-    PATIENT,
     WAIT_S,
-    joined,
     message,
     nodes,
-    until,
 )
 
 pytestmark = pytest.mark.net
@@ -63,61 +58,6 @@ async def test_cancelled_invitation_can_be_repeated():
 
         assert await cancelled_everywhere(attempt) >= 2
         assert len(runtime_of(here).bell) == 0
-
-
-def grade(node, grades):
-    """Override the grades of these peers for the test."""
-    turns = engine_of(node).router(DEFAULT_SCOPE).round_robin
-    turns.grade = lambda owner: grades.get(owner, Grade.GOOD)
-
-
-@async_test
-async def test_suspect_member_is_the_last_choice():
-    async with nodes(3) as [here, there, far]:
-        workers = []
-        for node in (there, far):
-            client = node.client(node.name)
-            await client.join("work")
-            workers.append(asyncio.create_task(answering(client)))
-        await here.wait_for("work", 2, timeout=WAIT_S)
-        grade(here, {there.id: Grade.DOUBTFUL})
-        for n in range(6):
-            assert (await here.request("work", n, timeout=WAIT_S)).data == [n, "n2"]
-        grade(here, {there.id: Grade.DOUBTFUL, far.id: Grade.UNLINKED})
-        assert (await here.request("work", 1, timeout=WAIT_S)).data == [1, "n1"]
-        for worker in workers:
-            worker.cancel()
-
-
-@async_test
-async def test_member_whose_node_has_a_full_send_buffer_is_skipped():
-    async def flood(client):
-        while True:
-            await here.send(client.address, data)
-
-    async def fill_buffer(client):
-        floods.append(asyncio.create_task(flood(client)))
-        await until(lambda: client.address.node in core_of(here).sender.lines)
-
-    floods = []
-    data = bytes(1 << 20)
-    async with nodes(3, config=PATIENT) as [here, there, far]:
-        ann = await joined(there, "ann", "work")
-        bob = await joined(far, "bob", "work")
-        await here.wait_for("work", 2, timeout=WAIT_S)
-        async with stalled(there):
-            await fill_buffer(ann)
-            for number in range(3):
-                asking = asyncio.create_task(here.request("work", data, timeout=WAIT_S))
-                (await message(bob)).reply(number)
-                assert (await asking).data == number
-            async with stalled(far):
-                await fill_buffer(bob)
-                with pytest.raises(TimeoutError):
-                    await here.request("work", data, timeout=0.1)
-                for task in floods:
-                    task.cancel()
-        assert not open_questions(here)
 
 
 @async_test

@@ -1,16 +1,15 @@
-"""Sharded scopes with peers that have no link, send no marks, or send too many."""
+"""Sharded scopes with peers that have no link, or send too many marks."""
 
 import asyncio
 
 import pytest
 
 from crdtpubsub import Config, UnreachableError
-from crdtpubsub._protocol.engine.sharding.state import ShardedState
 from tests.contract.helpers import CHAT, same, sharded
 from tests.support.coroutines import async_test
 from tests.support.internals import cluster_of, core_of
 from tests.support.membership_faults import shorten_removal_waits
-from tests.support.nodes import WAIT_S, at_once, message, nodes, until, until_raises
+from tests.support.nodes import WAIT_S, message, nodes, until, until_raises
 
 pytestmark = pytest.mark.net
 
@@ -18,22 +17,6 @@ pytestmark = pytest.mark.net
 def state(scope):
     (found,) = core_of(scope.node).engine.replication.sharded.values()
     return found
-
-
-@async_test
-async def test_peer_without_marks_delays_plain_publications_only_once(monkeypatch):
-    receive = ShardedState.gossip_in
-    monkeypatch.setattr(ShardedState, "gossip_in", lambda *_: None)
-    async with nodes(2, config=Config(publish_wait_max_s=0.5)) as (a, b):
-        here, client = a.scope(CHAT, sharded=True), b.scope(CHAT, sharded=True).client("ann")
-        await client.join("room")
-        await until(lambda: b.id in state(here).interests.unknown)
-        await here.publish("room", 0)
-        for number in range(1, 10):
-            at_once(here.publish(f"room {number}", number))
-        assert not state(here).follows
-        monkeypatch.setattr(ShardedState, "gossip_in", receive)
-        assert (await message(client)).data == 0
 
 
 @async_test

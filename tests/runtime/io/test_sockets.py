@@ -1,4 +1,4 @@
-"""The sockets of a node in a process that has no free file descriptors."""
+"""The sockets of a node: without free file descriptors, and in a range of ports."""
 
 import contextlib
 import resource
@@ -9,8 +9,11 @@ from pathlib import Path
 import pytest
 
 from crdtpubsub._protocol.engine.effects import Connect, Redial
+from crdtpubsub._runtime.io.addresses import cover_first_port
+from crdtpubsub._runtime.io.port_range import FREE_RUN_MAX, siblings
 from crdtpubsub._transport import Connected, FrameIn, ZmqTransport, accept, options
 from crdtpubsub._transport.discovery.local import LocalEntry
+from tests.support.ports import free_port
 from tests.support.staged_nodes import open_without_thread
 from tests.support.waiting import wait_until
 from tests.transport.helpers import poll_until
@@ -116,3 +119,28 @@ def test_endpoint_refused_for_lack_of_files_is_dialled_later(monkeypatch):
         poll_until(transport, Connected(there))
     finally:
         transport.close()
+
+
+# ---------------------------------------------------------------- ranges of ports
+
+
+@pytest.mark.usefixtures("private_network")
+def test_only_the_first_worker_searches_a_range_without_an_end():
+    first = free_port(count=FREE_RUN_MAX + 5)
+    near, far = first + 2, first + 3 + FREE_RUN_MAX
+    with socket.create_server(("127.0.0.1", near)), socket.create_server(("127.0.0.1", far)):
+        found = (f"tcp://127.0.0.1:{near}",)
+        assert siblings(range(first, 65536), f"tcp://127.0.0.1:{first}") == found
+        assert siblings(range(first, 65536), f"tcp://127.0.0.1:{first + 1}") == ()
+        assert siblings(range(first, first + 4), f"tcp://127.0.0.1:{first + 1}") == found
+
+
+@pytest.mark.parametrize(("ports", "covered"), [(2, False), (4, False), (5, True)])
+def test_first_port_is_left_to_new_workers_of_a_narrow_range(ports, covered):
+    first = free_port()
+    own, peer = (f"tcp://127.0.0.1:{first + n}" for n in (1, 2))
+    with contextlib.closing(ZmqTransport()) as transport, socket.socket() as visitor:
+        cover_first_port(
+            transport, range(first, first + ports), bound=own, advertised=own, peers=[peer]
+        )
+        assert (visitor.connect_ex(("127.0.0.1", first)) == 0) == covered
