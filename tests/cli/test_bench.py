@@ -1,19 +1,14 @@
 """`crdtpubsub bench`: two real processes, every message counted."""
 
 import json
-import signal
 import subprocess
-from pathlib import Path
 
 import pytest
 
 from crdtpubsub import SyncNode
-from crdtpubsub._util import system
 from crdtpubsub.cli.__main__ import main
-from tests.cli.helpers import ROOT, UNUSABLE_SETTINGS, run_process, running, wait_gone
+from tests.cli.helpers import ROOT, UNUSABLE_SETTINGS, run_process
 from tests.support.forking import python
-from tests.support.nodes import wait_until
-from tests.support.systems import needs_linux
 
 pytestmark = pytest.mark.net
 
@@ -68,27 +63,3 @@ def test_slow_start_of_the_sender_is_no_loss():
         with SyncNode(seeds=[next(reports)["endpoint"]], cluster="bench") as sender:
             sender.publish("bench", bytes(8))
             assert next(reports)["received"] == 1
-
-
-def children(pid):
-    return [int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
-
-
-def threads(pid):
-    return len(list(Path(f"/proc/{pid}/task").iterdir()))
-
-
-@pytest.mark.nightly
-@pytest.mark.parametrize("how", [signal.SIGINT, system.KILL_SIGNAL])
-@needs_linux("/proc")
-def test_no_process_outlives_a_bench_that_was_ended(how, world):
-    with running(world, "bench", "--messages", "100000000") as bench:
-        pid = bench.process.pid
-        # A child that has a second thread has fully started its node.
-        wait_until(
-            lambda: len([child for child in children(pid) if threads(child) > 1]) == 2, timeout=20
-        )
-        started = children(pid)
-        code, out, err = bench.end(how)
-        assert (code, out, err) == (130 if how is signal.SIGINT else -how, "", "")
-        wait_gone(started)

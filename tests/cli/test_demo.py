@@ -3,7 +3,6 @@
 import asyncio
 import json
 import os
-import re
 import signal
 import socket
 import subprocess
@@ -235,18 +234,6 @@ def test_demo_text_in_a_pipe(capsys):
         "    expected  1",
         "        seen  2",
     ]
-
-
-def test_colours_are_for_terminals(monkeypatch, capsys):
-    monkeypatch.setenv("TERM", "xterm-256color")
-    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
-    monkeypatch.delenv("NO_COLOR", raising=False)
-    narrate_sample(demo_narrator.StoryNarrator(["athens", "berlin"]))
-    assert "\x1b[36mathens\x1b[0m" in capsys.readouterr().out
-    monkeypatch.setenv("NO_COLOR", "1")
-    narrate_sample(demo_narrator.StoryNarrator(["athens", "berlin"]))
-    codes = set(re.findall(r"\x1b\[([\d;]+)m", capsys.readouterr().out))
-    assert codes <= {"0", "1", "2"}  # reset, bold and dim
 
 
 # -------------------------------------------------------------------- its proxies

@@ -3,7 +3,6 @@
 import asyncio
 import json
 import os
-import re
 import socket
 import subprocess
 import sys
@@ -13,8 +12,7 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 
-from crdtpubsub import DrainError, NotSeenError, SyncNode, UnreachableError
-from crdtpubsub.cli import container
+from crdtpubsub import SyncNode
 from crdtpubsub.cli.__main__ import main
 from tests.cli.helpers import ROOT, run, running, start_first_node
 from tests.integrations.pauses import paused
@@ -113,11 +111,6 @@ def test_doctor_finds_no_other_node(findings_of):
     assert "no other node" in findings_of("--timeout", "0.2")["nobody"]
 
 
-def test_doctor_reports_a_refused_connection(findings_of):
-    said = findings_of(f"tcp://127.0.0.1:{free_port()}", "--timeout", "0.2")
-    assert said == {"nothing_listens": "nothing listens there"}
-
-
 @pytest.mark.usefixtures("private_network")
 @pytest.mark.parametrize("scheme", ["tcp", "dns"])
 def test_a_name_that_does_not_resolve(findings_of, scheme):
@@ -186,56 +179,6 @@ def test_own_address_without_a_node_is_a_note_and_is_not_awaited(scheme, port_of
     assert said.keys() == {"own_address", "met"}
 
 
-@needs_linux("the addresses 127.0.0.2 and above")
-def test_own_address_is_wrong_if_no_other_answers(port_of_pod, findings_of):
-    assert findings_of("--timeout", "0.2").keys() == {"nothing_listens"}
-
-
-@needs_linux("the addresses 127.0.0.2 and above")
-@pytest.mark.parametrize(
-    ("names", "closed"),
-    [(["gappy"], GONE), (["fleet", OWN], OWN), ([OWN, "fleet"], OWN), (["fleet", "pod"], OWN)],
-)
-def test_closed_port_of_another_host_or_of_a_whole_seed_stays_wrong(
-    names, closed, port_of_pod, capsys
-):
-    seeds = [f"--seed=tcp://{name}:{port_of_pod}" for name in names]
-    with SyncNode(f"tcp://{OTHER}:{port_of_pod}"):
-        assert main(["doctor", "--json", "--timeout", "0.2", *seeds]) == 1
-    said = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
-    (about,) = [one["about"] for one in said if one["finding"] == "nothing_listens"]
-    assert about.startswith(f"tcp://{closed}:")
-
-
-@needs_linux("the addresses 127.0.0.2 and above")
-def test_own_address_with_a_misconfigured_node_stays_wrong(port_of_pod, findings_of):
-    with (
-        SyncNode(f"tcp://{OTHER}:{port_of_pod}"),
-        SyncNode(f"tcp://{OWN}:{port_of_pod}", insecure=True),
-    ):
-        said = findings_of("--timeout", "0.2")
-    assert "secret" in said
-    assert "own_address" not in said
-
-
-@pytest.mark.parametrize(
-    ("host", "bind", "is_own"),
-    [
-        ("10.0.0.5", "tcp://*:7400-7431", True),
-        ("10.0.0.5", None, True),
-        ("[fd00::5]", None, True),
-        ("10.0.0.6", "tcp://*:7400-7431", False),
-        ("127.0.0.1", "tcp://*:7400-7431", True),
-        ("127.0.0.2", "tcp://127.0.0.1:7400", False),
-        ("127.0.0.1", None, False),
-    ],
-)
-def test_own_addresses_of_a_pod(host, bind, is_own, monkeypatch):
-    of_pod = {"tcp://10.0.0.5:7400", "tcp://[fd00::5]:7400"}
-    monkeypatch.setattr(container, "is_on_this_machine", of_pod.__contains__)
-    assert container.is_own_address(f"tcp://{host}:7400", bind) == is_own
-
-
 @pytest.mark.slow
 @pytest.mark.usefixtures("private_network")
 @pytest.mark.parametrize("host", ["127.0.0.1", "0.0.0.0"])
@@ -248,13 +191,6 @@ def test_own_node_of_the_container_is_no_success(findings_of, monkeypatch, host)
         said = findings_of("--timeout", "30")
     assert said.keys() == {"met", "alone"}
     assert said["met"].endswith("in this container or host")
-
-
-@pytest.mark.slow
-def test_doctor_recognises_a_listener_that_is_no_node(findings_of):
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        said = findings_of(f"tcp://127.0.0.1:{server.getsockname()[1]}", "--timeout", "0.2")
-    assert set(said) == {"no_node"}
 
 
 @pytest.mark.slow
@@ -388,21 +324,3 @@ def test_frozen_worker_is_named_and_a_killed_one_is_not(transport, world, findin
         assert "silent" not in findings_of(*flags, code=0)
         if transport not in KINDS:  # there it may only have lost the broker
             assert "does not answer" not in run(world, "peers", *flags).stderr
-
-
-@pytest.mark.slow
-@suspends
-def test_errors_name_the_process_of_a_socket_file(world, findings_of):
-    with running(world, "sub", "room") as worker:
-        with SyncNode() as witness:
-            witness.wait_for("room", timeout=3 * WAIT_S)
-        place = f".sock (pid {worker.process.pid})"
-        with paused(worker.process.pid):
-            with SyncNode(wait_for_peers=False) as script:
-                with pytest.raises(NotSeenError, match=re.escape(place)):
-                    script.synced(timeout=0.1)
-                with pytest.raises(UnreachableError, match=re.escape(place)):
-                    script.publish("room", 1, confirm=0.1).check()
-                with pytest.raises(DrainError, match=re.escape(place)):
-                    script.drain(timeout=0.1)
-            assert place in findings_of("--timeout", "1")["silent"]

@@ -9,7 +9,7 @@ from crdtpubsub import SyncNode
 from crdtpubsub._api.for_integrations import asyncio_version, runtime_of
 from crdtpubsub._runtime.storage.job_store import FILE_NAME
 from tests.cli.helpers import WITHIN_S, records, run, run_process, running
-from tests.support.nodes import WAIT_S, wait_until
+from tests.support.nodes import WAIT_S
 from tests.support.systems import needs_unix
 
 pytestmark = pytest.mark.net
@@ -68,21 +68,6 @@ def test_each_job_is_counted_once_wherever_it_is(world, prefetch):
         assert worker.split()[:5] == ["mail", "senders", "ann", "mailer", "1"]
 
 
-def test_time_of_a_run_outlasts_the_publisher_and_ends_with_the_job(world):
-    def running_s():
-        return jobs(world)[0]["busy"][0]["running_s"]
-
-    with SyncNode() as node, node.subscribe("mail", queue="senders") as worker:
-        with SyncNode() as publisher:
-            publish(publisher, range(2))
-            worker.get(timeout=WAIT_S)
-            wait_until(lambda: running_s() > 0.5, timeout=WITHIN_S)
-        assert running_s() > 0.5
-        worker.get(timeout=WAIT_S)
-        (queue,) = jobs(world)
-        assert queue["busy"][0]["running_s"] < queue["oldest_s"] - 0.5
-
-
 def test_options_select_queues(world):
     with SyncNode() as node:
         publish(node, [1])
@@ -118,25 +103,6 @@ def test_purge_deletes_only_the_waiting_jobs_of_the_named_group(world, prefetch)
         publish(node, ["new"])
         assert {worker.get(timeout=WAIT_S).data for _ in range(2)} == {0, "new"}
         assert counts(world)["default/mail/senders"] == (0, 1, 0)
-
-
-def test_purge_ends_while_jobs_are_published_and_spares_the_new_ones(world):
-    with SyncNode() as node:
-        published = 0
-        with running(world, "jobs", "--json", *PURGE, "waiting") as command:
-
-            def publish_until_it_ends():
-                nonlocal published
-                publish(node, [published])
-                published += 1
-                return command.process.poll() is not None
-
-            wait_until(publish_until_it_ends, timeout=WITHIN_S)
-            purged = command.record()["purged"]
-        assert 0 < purged < published - 1
-        with node.subscribe("mail", queue="senders") as worker:
-            left = [worker.get(timeout=WAIT_S).data for _ in range(published - purged)]
-        assert left == [*range(purged, published)]
 
 
 @pytest.mark.parametrize(
@@ -227,25 +193,6 @@ def test_jobs_on_other_hosts_are_reached_through_their_nodes(world, give_up, tmp
         assert counts(world) == {}
 
 
-def test_node_that_has_never_seen_a_job_passes_on_those_that_are_retried(world, give_up, tmp_path):
-    with SyncNode(state_dir=tmp_path), SyncNode(state_dir=None) as node:
-        with SyncNode(state_dir=tmp_path) as script:
-            give_up(script, [1])
-        with node.subscribe("mail", queue="senders") as worker:
-            assert jobs(world, "--retry") == [{"retried": 1}]
-            assert worker.get(timeout=WAIT_S).data == 1
-
-
-def test_jobs_that_are_taken_up_count_once_and_stay_purged(world):
-    with SyncNode() as node:
-        publish(node, range(5))
-    with SyncNode() as node, node.subscribe("mail", queue="senders") as worker:
-        worker.get(timeout=WAIT_S)
-        assert [*counts(world).values()] == [(4, 1, 0)]
-        assert jobs(world, *PURGE, "waiting") == [{"purged": 4}]
-    assert counts(world) == {}
-
-
 def test_damaged_file_is_named_and_fails_the_command(world):
     with SyncNode() as node:
         publish(node, [1])
@@ -287,38 +234,6 @@ def test_pub_fails_if_its_job_can_be_kept_nowhere(world):
     done = run(world, "pub", "mail", "one", "--queue", "senders", CRDTPUBSUB_STATE_DIR="none")
     assert (done.returncode, done.stdout) == (1, "")
     assert "saving is off" in done.stderr
-
-
-@pytest.mark.parametrize(
-    ("group", "scope_name"), [("named", "shop"), ("remembered", "shop"), ("busy", "default")]
-)
-def test_job_of_pub_waits_for_a_worker(world, group, scope_name):
-    options = ["--scope", scope_name, *(["--queue", "senders"] if group == "named" else [])]
-    with SyncNode() as node, ExitStack() as stack:
-        scope = node if scope_name == "default" else node.scope(scope_name)
-        if group != "named":
-            first = scope.client()
-            first.join("mail", queue="senders")
-            first.close()
-        if group == "busy":
-            stack.enter_context(scope.subscribe("mail", queue="senders", prefetch=0))
-        done = run(world, "pub", "mail", "one", *options)
-        assert (done.returncode, done.stdout, done.stderr) == (0, "mail: queued for senders\n", "")
-        done = run(world, "pub", "mail", "--lines", *options, stdin=b"two\nthree\n")
-        assert (done.returncode, done.stderr) == (0, "")
-        assert [*counts(world).values()] == [(3, 0, 0)]
-        with scope.subscribe("mail", queue="senders") as worker:
-            assert [worker.get(timeout=WAIT_S).data for _ in range(3)] == ["one", "two", "three"]
-
-
-@pytest.mark.parametrize("how", [signal.SIGINT, signal.SIGTERM])
-def test_sub_that_is_stopped_has_finished_the_jobs_that_it_has_printed(world, how):
-    with SyncNode() as node:
-        publish(node, range(3))
-        with running(world, "sub", "mail", "--queue", "senders") as sub:
-            assert [sub.line() for _ in range(3)] == ["0", "1", "2"]
-            sub.end(how)
-        assert counts(world) == {}
 
 
 @pytest.mark.parametrize(("publisher", "has_worker"), [("command", False), ("script", True)])

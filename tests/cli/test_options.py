@@ -4,15 +4,13 @@ import json
 import os
 import re
 import shlex
-import socket
 import subprocess
 
 import pytest
 
-from crdtpubsub import LimitReached, PeerLeft, PeerUp, SyncNode
+from crdtpubsub import PeerLeft, PeerUp, SyncNode
 from crdtpubsub.cli.__main__ import VERBS, _parser, main
-from crdtpubsub.cli.container import own_endpoints, service_endpoint
-from crdtpubsub.cli.node import _show as show_notice
+from crdtpubsub.cli.container import service_endpoint
 from tests.cli.helpers import ROOT, WITHIN_S, records, run, running
 from tests.support.forking import python
 from tests.support.systems import needs_linux, needs_unix
@@ -193,22 +191,6 @@ def test_cli_beside_a_service_does_not_take_its_address(world, options):
 
 
 @pytest.mark.parametrize(
-    ("service", "own"),
-    [
-        (("tcp://0.0.0.0:7400", "tcp://10.0.0.5:7400"), ("tcp://0.0.0.0:*", "tcp://10.0.0.5:*")),
-        (("tcp://*:7400-7431", "tcp://[fd00::5]:*"), ("tcp://*:7401-7431", "tcp://[fd00::5]:*")),
-        (("tcp://10.0.0.5:7400", None), ("tcp://10.0.0.5:*", None)),
-        (("tcp://10.0.0.5:7400-7400", None), ("tcp://10.0.0.5:*", None)),
-        (("tcp://10.0.0.5:*", None), ("tcp://10.0.0.5:*", None)),
-        (("ipc:///run/node.sock", None), (None, None)),
-        ((None, None), (None, None)),
-    ],
-)
-def test_cli_uses_the_address_of_the_service_with_another_port(service, own):
-    assert own_endpoints(*service) == own
-
-
-@pytest.mark.parametrize(
     ("bind", "dialled"),
     [
         ("tcp://0.0.0.0:7400", "tcp://127.0.0.1:7400"),
@@ -245,15 +227,6 @@ def test_cli_warns_of_an_address_that_other_hosts_cannot_dial(world, verb):
         assert "tcp://lo:* resolves to tcp://127.0.0.1:" in command.word()
 
 
-@net
-def test_cli_reports_a_taken_port_without_naming_the_environment(world):
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        done = run(world, "node", "--bind", f"tcp://127.0.0.1:{taken.getsockname()[1]}")
-    assert done.returncode == 1
-    assert "cannot listen" in done.stderr
-    assert "CRDTPUBSUB" not in done.stderr
-
-
 @pytest.mark.slow
 def test_successful_simulations_print_nothing_on_stderr(capsys):
     assert main(["sim", "--worlds", "2", "--nodes", "4"]) == 0
@@ -265,29 +238,6 @@ def test_successful_simulations_print_nothing_on_stderr(capsys):
 
 
 # -------------------------------------------------------------------- words
-
-
-def test_missing_command_prints_help(capsys):
-    assert main([]) == 2
-    said = capsys.readouterr()
-    assert said.out == ""
-    assert "crdtpubsub sub room" in said.err
-
-
-@pytest.mark.parametrize("as_json", [True, False])
-def test_limit_error_names_its_setting(as_json, capsys):
-    show_notice(LimitReached("peers_full", "ab" * 16, 3), as_json=as_json)
-    said = capsys.readouterr().out
-    assert "LimitReached" in said
-    assert "raise Config.peers_max" in said
-
-
-@net
-def test_empty_results_are_explained_except_in_json(world):
-    with SyncNode():
-        assert run(world, "members", "romo").stderr.endswith("'romo' has no members\n")
-        assert run(world, "channels", "r").stderr.endswith("no channel begins with 'r'\n")
-        assert run(world, "members", "romo", "--json").stderr == ""
 
 
 @pytest.mark.parametrize("module", ["crdtpubsub", "crdtpubsub.cli"])

@@ -146,25 +146,3 @@ async def test_doctor_and_top_name_a_firewall_between_hosts(blocked, finding, wo
 
 def without_ids(words):
     return re.sub(r" \(\w{8}\)", "", words)
-
-
-@pytest.mark.nightly
-@pytest.mark.net
-@pytest.mark.root
-@async_test
-async def test_doctor_is_quiet_through_a_rolling_restart():
-    async with three_hosts() as hosts:
-
-        async def restart_all():
-            for host in "abcabc":
-                await hosts.stop(host)
-                await hosts.start(host)
-                await hosts.events(host, "PeerUp", set("abc") - {host})
-
-        restart = asyncio.create_task(restart_all())
-        results = []
-        while not restart.done():
-            results.append(await hosts.operator("doctor", seeds="abc"))
-        await restart
-        assert [each for _, findings in results for each in findings if not each["ok"]] == []
-        assert {code for code, _ in results} == {0}

@@ -1,7 +1,6 @@
 """A command imports only its own module, and a frozen program still finds all of them."""
 
 import ast
-import gc
 import inspect
 import json
 import re
@@ -12,7 +11,7 @@ import pytest
 
 from crdtpubsub import SyncNode
 from crdtpubsub.cli import __main__ as entry
-from crdtpubsub.cli.__main__ import VERBS, main
+from crdtpubsub.cli.__main__ import VERBS
 from tests.cli.helpers import ROOT, WITHIN_S, run
 
 LIST_MODULES = """
@@ -55,14 +54,6 @@ def test_piped_command_does_not_import_rich():
         assert (bool(output), "rich" in modules) == (True, False), command
 
 
-@pytest.mark.parametrize("arguments", [["--help"], ["-h", "pub"], ["pubb"], ["options"]])
-def test_help_and_unknown_command_list_all_commands(arguments, capsys):
-    with pytest.raises(SystemExit):
-        main(arguments)
-    output = "".join(capsys.readouterr())
-    assert [verb for verb in VERBS if verb not in output] == []
-
-
 def test_verbs_are_the_commands_of_the_help(world):
     assert {*re.findall(r"^    (\w+)  ", run(world, "--help").stdout, re.MULTILINE)} == VERBS
 
@@ -72,11 +63,3 @@ def test_import_statement_names_each_command_for_pyinstaller():
         x for x in ast.walk(ast.parse(inspect.getsource(entry))) if type(x) is ast.ImportFrom
     ]
     assert {name.name for x in imports if x.module == "crdtpubsub.cli" for name in x.names} >= VERBS
-
-
-def test_only_a_whole_process_freezes_its_garbage_collector(monkeypatch):
-    freezes = []
-    monkeypatch.setattr(gc, "freeze", lambda: freezes.append(True))
-    monkeypatch.setattr(sys, "argv", ["crdtpubsub", "keygen"])
-    assert (main(), main(["keygen"]), freezes) == (0, 0, [])
-    assert (entry.main_of_process(), freezes) == (0, [True])

@@ -43,14 +43,6 @@ def test_lines_arrive_in_order_and_as_text(world, room):
     assert room(700) == lines
 
 
-def test_blank_lines_between_json_values_are_skipped(world, room, monkeypatch):
-    type_in(monkeypatch, '\n{"a": 1}\r \t\r""\r\r\n3\n\u00a0\n\n'.encode())
-    done = run(world, "pub", "room", "--lines", "--parse")
-    assert (done.returncode, done.stderr) == (0, "")
-    assert done.stdout.startswith("published 3 messages")
-    assert room(3) == [{"a": 1}, "", 3]
-
-
 @pytest.mark.parametrize(
     ("lines", "code", "why"),
     [

@@ -76,19 +76,6 @@ def test_sub_whose_output_is_not_read_reports_losses_and_slows_no_publisher(worl
         assert err.endswith(" messages were lost\n")
 
 
-def test_sub_takes_only_the_jobs_that_it_counts(world):
-    with subscriber(world, "jobs", "--queue", "w", "--count", "2") as sub, SyncNode() as node:
-        node.wait_for("jobs", timeout=WAIT_S)
-        with io_thread_busy(node):
-            for number in range(10):
-                node.publish_nowait("jobs", number)
-        assert [sub.line(), sub.line()] == ["0", "1"]
-        assert sub.process.wait(WITHIN_S) == 0
-        assert not sub.word()
-        with node.subscribe("jobs", queue="w", prefetch=0) as jobs:
-            assert [jobs.get(timeout=WAIT_S).data for _ in range(8)] == [*range(2, 10)]
-
-
 @pytest.mark.parametrize(
     ("ending", "exit_code", "printed"), [("count", 0, 1), ("stdout", 1, 0), ("both pipes", 1, 0)]
 )

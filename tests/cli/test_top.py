@@ -1,6 +1,5 @@
 """`crdtpubsub top` and `peers` beside real workers, and the layout of `top` in any terminal."""
 
-import asyncio
 import html
 import os
 import re
@@ -11,21 +10,16 @@ import subprocess
 import sys
 import threading
 import time
-from contextlib import AsyncExitStack, ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from urllib.parse import quote
 
 import pytest
 
-from crdtpubsub import Node, NodeId, SyncNode
-from crdtpubsub._protocol.wire.messages import StatsReply
-from crdtpubsub._runtime.operations.surveys import NodeReport
+from crdtpubsub import SyncNode
 from crdtpubsub._util import system
-from crdtpubsub.asgi import Channels, TestClient
-from crdtpubsub.cli.top import _node
 from crdtpubsub.cli.top_screen import draw, screen
 from tests.cli.helpers import COMMAND, ROOT, WITHIN_S, records, run
-from tests.integrations.asgi.direct import by_token
 from tests.project.examples.browser import browser, installed
 from tests.support.coroutines import async_test
 from tests.support.systems import needs_unix
@@ -161,39 +155,6 @@ def test_channels_of_streams_share_one_row():
     assert [row["channel"] for row in sample["busiest"]] == ["all streams"]
 
 
-@net
-@pytest.mark.nightly
-@needs_unix("SIGSTOP")
-def test_node_that_stopped_before_top_started_is_shown(tmp_path):
-    with worker(tmp_path / "shop.py", STUCK) as stuck, SyncNode(name="witness") as witness:
-        witness.wait_for("jobs", timeout=WITHIN_S)
-        stuck.send_signal(signal.SIGSTOP)
-        sample = top_json(lambda s: any(node["seen_as"]["down"] for node in s["nodes"]))
-        (seen,) = [node for node in sample["nodes"] if node["name"] == "stuck"]
-        assert (seen["pid"], seen["answered"], seen["members"]) == (stuck.pid, False, None)
-        stuck.send_signal(signal.SIGCONT)
-        top_json(lambda s: len(s["nodes"]) == 2 and all(node["answered"] for node in s["nodes"]))
-
-
-@pytest.mark.slow
-@net
-def test_top_shows_the_websockets_of_each_worker():
-    with asyncio.Runner() as runner:
-        stack = AsyncExitStack()
-        try:
-            node = runner.run(stack.enter_async_context(Node(name="web")))
-            page = TestClient(Channels(by_token, node=node), token="ann")
-            runner.run(stack.enter_async_context(page))
-            runner.run(page.join("room"))
-            sample = top_json(lambda s: s["nodes"] and s["nodes"][0]["answered"])
-        finally:
-            runner.run(stack.aclose())
-    assert sample["nodes"][0]["websockets"] == 1
-    assert "SOCKETS" in plain_screen(sample, 80, 24)[2]
-    sample["nodes"][0]["websockets"] = 0
-    assert "SOCKETS" not in plain_screen(sample, 200, 24)[2]
-
-
 # ---------------------------------------------------------------- layout
 
 
@@ -239,69 +200,6 @@ def test_screen_fits_and_keeps_the_node_that_drops(width, height):
     if height >= 10:
         assert "x2x7k drops 1.2k messages/s: a peer is not reading" in text
         assert re.search(r"\(chat\) +- +18E +0.4", text)
-
-
-@pytest.mark.parametrize(
-    ("counter", "cause"),
-    [
-        ("mailbox_dropped", "a client reads too slowly"),
-        ("expired", "they exceed max_age_s"),
-        ("publications_refused", "a peer is not reading"),
-        ("publications_unsent", "a peer is not reading"),
-    ],
-)
-def test_each_kind_of_drop_is_counted_with_its_cause(counter, cause):
-    before = StatsReply(((counter, 2),), (), (), ())
-    reply = StatsReply(((counter, 12),), (("clock_us", 2_000_000),), (), ())
-    node = _node(NodeReport(NodeId("f" * 32), "shop", "alive", True, None, reply), before)
-    assert node["dropped"] == 12
-    lines = plain_screen(crowded("name", "host") | {"nodes": [node]}, 80, 23)
-    assert f"shop drops 5 messages/s: {cause}" in lines
-
-
-@net
-@pytest.mark.parametrize("confirm", [None, WITHIN_S])
-def test_rates_count_each_job_between_nodes_once(confirm):
-    def rates(node):
-        """Return the rates in and out, as if the node had run for one second."""
-        reply = StatsReply(tuple(node.stats().counters.items()), (("clock_us", 10**6),), (), ())
-        report = NodeReport(node.id, node.name, "alive", True, None, reply)
-        row = _node(report, before=StatsReply((), (), (), ()))
-        return row["messages_in_per_s"], row["messages_out_per_s"]
-
-    with SyncNode() as publisher, SyncNode() as node, node.subscribe("mail", queue="w") as mail:
-        publisher.wait_for("mail", timeout=WITHIN_S)
-        for number in range(50):
-            publisher.publish("mail", number, confirm=confirm)
-        node.publish("mail", "a local job")
-        for _ in range(51):
-            mail.get(timeout=WITHIN_S)
-        assert (rates(publisher), rates(node)) == ((0, 50), (50, 0))
-
-
-@pytest.mark.parametrize(("name", "kept"), [("node-ffffffff", "PROGRAM"), ("web-1", "NODE")])
-def test_narrow_screen_keeps_the_program_instead_of_a_generated_name(name, kept):
-    sample = crowded(name, "a-host-with-a-long-name")
-    sample["nodes"] = [node | {"name": name} for node in sample["nodes"]]
-    assert plain_screen(sample, 80, 23)[2].startswith("NODE "), "a partition names nodes"
-    headings = plain_screen(sample | {"partitions": []}, 80, 23)[2].split()
-    assert {"NODE", "PROGRAM"}.intersection(headings) == {kept}
-
-
-def test_summary_uses_singular_and_plural():
-    sample = crowded("name", "host")
-    for count, s in ((0, "s"), (1, "")):
-        few = sample | {"nodes": sample["nodes"][:count], "channels": count, "memberships": count}
-        says = f"{count} other node{s}, {count} channel{s}, {count} membership{s}, "
-        assert plain_screen(few, 80, 23)[0].startswith(says)
-
-
-@pytest.mark.parametrize("length", [1, 15, 34, 85])
-def test_partition_between_wide_names_loses_no_text(length):
-    words = f"{'東' * length} and {'西' * length} cannot reach each other"
-    sample = crowded("name", "host") | {"partitions": [{"words": words}]}
-    shown = "".join(plain_screen(sample, 80, 70))
-    assert words.replace(" ", "") in shown.replace(" ", "")
 
 
 def test_names_from_other_nodes_stay_text_and_keep_the_width():

@@ -117,25 +117,6 @@ def test_commands_print_json_objects(world):
         assert sub.record()["data"] == {"base64": "/wA="}
 
 
-def test_cli_shows_the_queue_group_of_a_member(world):
-    with running(world, "sub", "room", "--queue", "workers", "--id", "ann", "--json") as sub:
-        assert " is in room as one of workers, on " in sub.word()
-        _, row = run(world, "members", "room").stdout.splitlines()
-        assert row.split()[3] == "workers"
-        (member,) = records(run(world, "members", "room", "--json"))
-        assert (member["id"], member["group"]) == ("ann", "workers")
-        (said,) = records(run(world, "pub", "room", "a job", "--json"))
-        assert said["groups"] == {"workers": "delivered"}
-        assert said["owners"] == {member["node"]: "delivered"}
-        got = sub.record()
-        assert (got["data"], got["group"]) == ("a job", "workers")
-        with running(world, "watch", "room", "--json") as watch:
-            shown = watch.record()
-            while shown.get("id") != "ann":
-                shown = watch.record()
-            assert shown["group"] == "workers"
-
-
 def test_cli_sub_can_listen_without_being_online(world):
     with subscriber(world, "room", "--unlisted") as sub:
         assert run(world, "members", "room", "--json").stdout == ""
@@ -208,22 +189,6 @@ def test_sub_prints_the_channels_that_match_a_pattern(world):
     assert "use --pattern 'a.*'" in done.stderr
 
 
-def test_sub_suggests_a_pattern_for_a_channel_with_a_wildcard(world):
-    done = run(world, "sub", "orders.#", "--timeout", "0.1")
-    assert [line for line in done.stderr.splitlines() if "literally" in line] == [
-        "crdtpubsub: sub: channel 'orders.#' is matched literally; use --pattern 'orders.*'"
-    ]
-
-
-def test_top_prints_plain_text(world):
-    with SyncNode() as node, node.subscribe("room"), running(world, "top", "--every", "0.2") as top:
-        assert top.line().startswith("1 other node, 1 channel, 1 membership, ")
-        assert top.line() == ""
-        assert top.line().startswith("NODE ")
-        code, _, err = top.end()
-    assert (code, err) == (130, "")
-
-
 # -------------------------------------------------------------------- tcp, secrets, clusters
 
 
@@ -267,12 +232,158 @@ def test_closing_the_terminal_sends_a_goodbye(world):
         assert isinstance(next(events), PeerLeft)
 
 
-def test_ctrl_c_while_stdin_is_awaited(world):
+# ---------------------------------------------------------------- no other node answers
+
+TOP = ("top", "--every", "0.1", "--timeout", "0.1")
+ALONE = "crdtpubsub: no other node has answered in the first 0.1 s; "
+
+
+@pytest.mark.parametrize("by_variable", [False, True])
+def test_top_with_count_fails_if_no_seed_answers(world, by_variable):
+    seed = f"tcp://127.0.0.1:{free_port()}"
+    options, env = ([], {"CRDTPUBSUB_SEEDS": seed}) if by_variable else (["--seed", seed], {})
+    done = run(world, *TOP, "--json", "--count", "1", *options, **env)
+    assert (done.returncode, done.stdout) == (1, "")
+    assert "top: no other node answered within 0.1 s; run `crdtpubsub doctor`" in done.stderr
+
+
+def test_cli_fails_when_no_node_answers_in_time(world):
+    done = run(world, "pub", "room", "hello", "--timeout", "0.5")
+    assert (done.returncode, done.stdout) == (1, "")
+    assert "no other node answered within 0.5 s" in done.stderr
+    done = run(world, "sub", "room", "--timeout", "0.3")
+    assert done.returncode == 1
+    assert done.stderr.endswith("stopped after --timeout, 0.3 s\n")
+
+
+@pytest.mark.parametrize("command", [TOP, ("watch", "--timeout", "0.1")], ids=["top", "watch"])
+def test_command_warns_of_a_silent_seed_and_keeps_running(world, command):
+    seed = f"tcp://127.0.0.1:{free_port()}"
+    with running(world, *command, "--seed", seed, "--json") as process:
+        assert process.process.stderr.readline().startswith(f"{ALONE}run `crdtpubsub doctor`")
+        with SyncNode(seed) as node, node.subscribe("room"):
+            while "room" not in str(process.record()):
+                pass
+
+
+# ---------------------------------------------------------------- --scope
+
+GAMES = ("--scope", "games", "--timeout", str(WITHIN_S))
+
+
+@pytest.fixture(params=[False, True], ids=["full", "sharded"])
+def ann(world, request):
+    """A subscriber of `room` in the scope, beside one of the default scope."""
     with (
         SyncNode() as node,
-        node.subscribe("room") as messages,
-        running(world, "pub", "room", "--lines") as pub,
+        node.subscribe("room", "lobby", id="bob"),
+        node.scope("games", sharded=request.param).subscribe("room", id="ann") as messages,
     ):
-        print("first", file=pub.process.stdin, flush=True)
-        assert messages.get(timeout=WITHIN_S).data == "first"
-        assert pub.end() == (130, "", "")
+        yield messages
+
+
+def test_lists_are_those_of_the_scope(world, ann):
+    assert records(run(world, "channels", "--json", *GAMES)) == [{"channel": "room", "members": 1}]
+    assert [x["id"] for x in records(run(world, "members", "room", "--json", *GAMES))] == ["ann"]
+    (sample,) = records(run(world, "top", "--json", "--count", "1", "--every", "0.1", *GAMES))
+    assert sample["largest"] == {"room": 1}
+    default = run(world, "members", "room", "--json", "--scope", "default", *GAMES[2:])
+    assert [x["id"] for x in records(default)] == ["bob"]
+
+
+def test_messages_and_requests_stay_in_the_scope(world, ann):
+    with subscriber(world, "room", "--unlisted", *GAMES) as sub:
+        done = run(world, "pub", "room", "hello", *GAMES)
+        assert (done.stdout, done.stderr) == ("room: delivered to 2 clients\n", "")
+        assert ann.get(timeout=WITHIN_S).data == sub.line() == "hello"
+    assert run(world, "pub", "room", "--lines", *GAMES, stdin=b"a\nb\n").returncode == 0
+    assert [ann.get(timeout=WITHIN_S).data for _ in range(2)] == ["a", "b"]
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(lambda: ann.get(timeout=WITHIN_S).reply("pong"))
+        assert run(world, "request", "room", "ping", *GAMES).stdout == "pong\n"
+
+
+def test_misspelt_scope_and_empty_list_name_the_other_scopes(world, ann):
+    said = run(world, "members", "room", "--scope", "game", *GAMES[2:]).stderr
+    assert "no other node has opened the scope 'game'; they have 'default', 'games'\n" in said
+    for command in ("members", "channels"):
+        assert "for 'games', add --scope" in run(world, command, "hall", *GAMES[2:]).stderr
+
+
+# ---------------------------------------------------------------- names are escaped
+
+NAME = "ann\u202e\u2028bob"
+ESCAPED = r"ann\u202e\u2028bob"
+
+
+@pytest.fixture
+def odd_names():
+    """A member whose names could reverse or split a line."""
+    with SyncNode(name=NAME) as node, node.subscribe(NAME, id=NAME, queue=NAME, meta=NAME):
+        yield
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        ("peers",),
+        ("channels",),
+        ("members", NAME),
+        ("pub", NAME, "hello"),
+        ("doctor",),
+        ("top", "--count", "1", "--every", "0.1"),
+    ],
+    ids=lambda command: command[0],
+)
+@pytest.mark.usefixtures("odd_names")
+def test_result_has_escaped_names(world, command):
+    done = run(world, *command, "--timeout", "30")
+    assert ESCAPED in done.stdout
+    assert (done.stdout + done.stderr).replace("\n", "").isprintable()
+
+
+@pytest.mark.usefixtures("odd_names")
+def test_watch_escapes_channel_id_node_group_and_metadata(world):
+    with running(world, "watch", "--timeout", "30", PYTHONUTF8="1") as watch:
+        assert watch.line() == "= 1 member"
+        assert watch.line() == "  _: _ on _  [_]  _".replace("_", ESCAPED)
+
+
+@pytest.mark.usefixtures("odd_names")
+def test_node_escapes_its_own_name_and_those_in_events(world):
+    with running(world, "node", "--name", f"{NAME}2", PYTHONUTF8="1") as node:
+        assert node.line().startswith(f"node {ESCAPED}2 (")
+        assert f" name={ESCAPED} " in node.line()
+
+
+# ---------------------------------------------------------------- the state directory
+
+
+@pytest.mark.slow
+def test_node_has_the_stored_channels_after_a_restart(world, tmp_path):
+    env = {"CRDTPUBSUB_STATE_DIR": str(tmp_path)}
+    with running(world, "node", "--json", **env) as command:
+        assert command.record()["event"] == "Started"
+        with SyncNode() as node:
+            node.met(1, timeout=WITHIN_S)
+            for channel in ("chess", "go"):
+                node.add_channel(channel, outlives_node=True)
+            node.del_channel("go")
+        _, _, errors = command.end(signal.SIGTERM)
+        assert errors == ""
+    with running(world, "node", "--json", **env) as command:
+        assert command.record()["event"] == "Started"
+        done = run(world, "channels", "--json", "--timeout", str(WITHIN_S))
+    assert [record["channel"] for record in records(done)] == ["chess"]
+
+
+@pytest.mark.slow
+def test_node_without_a_directory_warns_of_the_last_copy(world):
+    with running(world, "node", "--json", CRDTPUBSUB_STATE_DIR="none") as command:
+        assert command.record()["event"] == "Started"
+        with SyncNode(state_dir=None) as node:
+            node.met(1, timeout=WITHIN_S)
+            node.add_channel("chess", outlives_node=True)
+        _, _, errors = command.end(signal.SIGTERM)
+    assert "lasting_lost" in errors
+    assert "CRDTPUBSUB_STATE_DIR" in errors

@@ -22,7 +22,7 @@ def record(directory: str, pid: int, event: str) -> None:
 
 
 async def work(
-    pipe: Pipe, directory: str, options: dict[str, Any], rules: dict[str, Any], sharded: bool | None
+    pipe: Pipe, directory: str, options: dict[str, Any], grace_s: float, sharded: bool | None
 ) -> None:
     """Start at the time that the test sends, and then answer its commands until None."""
     os.environ["CRDTPUBSUB_RUNTIME_DIR"] = directory
@@ -49,7 +49,7 @@ async def work(
     sleep(max(0.0, start_at - monotonic()))  # noqa: ASYNC251
     async with node:
         scope = node if sharded is None else node.scope("jobs", sharded=sharded)
-        async with Election(scope, "cron", **rules) as election:
+        async with Election(scope, "cron", grace_s=grace_s) as election:
             running = asyncio.create_task(election.run(job))
             while (command := await pipe.receive_async()) is not None:
                 if command == "stop":
@@ -62,11 +62,6 @@ async def work(
                     for seconds in command:  # C calls that hold the GIL
                         await asyncio.to_thread(ctypes.PyDLL(None).usleep, int(seconds * 1e6))
                     pipe.send(election.is_leader)
-                elif command == "roles":
-                    pipe.send([member.meta[0] for member in scope.members("election:cron")])
-                elif command == "drain":
-                    await node.drain()
-                    pipe.send(None)
                 else:
                     leader = election.leader
                     pipe.send({"leader": leader and leader.node, "resumed_at": resumed_at})

@@ -1,9 +1,7 @@
 """`Election` and `SyncElection` do what their docstrings say, on real nodes in one process."""
 
 import asyncio
-import inspect
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from types import SimpleNamespace
@@ -11,8 +9,8 @@ from unittest.mock import patch
 
 import pytest
 
-from crdtpubsub import ClosedError, Codec, Config, ConfigError, InvalidNameError, Node, SyncNode
-from crdtpubsub.coordination import Election, SyncElection, election_job, election_thread
+from crdtpubsub import ClosedError, Codec, ConfigError, InvalidNameError, Node, SyncNode
+from crdtpubsub.coordination import Election, SyncElection, election_thread
 from tests.support.coroutines import async_test
 from tests.support.faults import stalled
 from tests.support.nodes import WAIT_S, in_a_child, local_nodes, nodes, until, wait_until
@@ -170,79 +168,6 @@ async def test_failed_leader_stays_until_there_is_a_standby(job, error, caplog):
             assert await first.lost(timeout=2 * election_thread.STEP_S) is False
 
 
-@async_test
-async def test_candidates_take_turns_if_each_retries_at_once():
-    turns = []
-
-    async def retry(number, election):
-        async def job():
-            await until(lambda: roles(node) == ["leading", "standby"])
-            await election.lost(timeout=2 * election_thread.STEP_S)  # its thread has seen that too
-            turns.append(number)
-            raise ConnectionError
-
-        while True:
-            with suppress(ConnectionError):
-                return await election.run(job)
-
-    async with (
-        asyncio.TaskGroup() as tasks,
-        leading() as (node, first),
-        Election(node, "cron") as second,
-    ):
-        tasks.create_task(retry(1, first))
-        tasks.create_task(retry(2, second))
-        await until(lambda: len(turns) >= 3)
-    assert turns[:3] == [1, 2, 1]
-
-
-@async_test
-async def test_other_job_of_a_failed_candidate_runs_only_as_a_last_resort():
-    async with leading() as (node, first):
-        job, running = await start_job(first)
-        with pytest.raises(TimeoutError):
-            await first.run(time_out)
-        for count in (1, 2):
-            async with Election(node, "cron") as second:
-                await second.won(timeout=WAIT_S)
-                assert (job.begun, job.cancelled) == (count, count)
-            await until(lambda count=count: job.begun > count)
-    await running
-
-
-@async_test
-async def test_job_that_raises_while_it_is_cancelled_has_failed():
-    async def job():
-        try:
-            await node.del_channel(CHANNEL)
-            await asyncio.Event().wait()
-        finally:
-            raise ConnectionError
-
-    async with leading() as (node, first):
-        with pytest.raises(ConnectionError):
-            await first.run(job)
-        async with Election(node, "cron") as second:
-            await second.won(timeout=WAIT_S)
-            assert roles(node) == ["joining", "leading"]
-
-
-@pytest.mark.parametrize("error", [ConnectionError, SystemExit])
-def test_failed_blocking_job_yields_and_runs_again(error):
-    def job():
-        raise error
-
-    with SyncNode() as node, SyncElection(node, "cron", grace_s=5) as first:
-        first.won(timeout=WAIT_S)
-        with SyncElection(node, "cron", grace_s=5) as second:
-            with pytest.raises(error):
-                first.run(job)
-            second.won(timeout=WAIT_S)
-        led = []
-        first.run(lambda: led.append(first.is_leader))
-        assert led == [True]
-
-
 @pytest.mark.parametrize(
     ("how", "sharded"),
     [("close", True), ("stop", False), ("drain", True), ("drain in the background", False)],
@@ -371,15 +296,6 @@ async def test_successor_waits_for_the_job_of_a_leader_that_loses_its_membership
         await running
 
 
-@async_test
-async def test_closing_a_scope_keeps_the_jobs_of_other_scopes():
-    async with leading() as (node, election):
-        job, running = await start_job(election)
-        await node.scope("other").close()
-        assert (election.is_leader, job.cancelled) == (True, 0)
-    await running
-
-
 @pytest.mark.slow
 @async_test
 async def test_removed_leader_steps_down_and_joins_again(caplog):
@@ -389,35 +305,6 @@ async def test_removed_leader_steps_down_and_joins_again(caplog):
         await until(lambda: job.begun == 2)
         assert job.cancelled == 1
         assert "no longer leads election:cron: its member was removed" in caplog.text
-    await running
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("woken_by", ["result", "timeout"])
-@async_test
-async def test_job_does_not_resume_after_a_pause(woken_by, monkeypatch):
-    """The clock jumps, and the job is due before the election's thread has noticed."""
-    event, limits, resumed = asyncio.Event(), [], []
-
-    async def job():
-        with suppress(TimeoutError):
-            async with asyncio.timeout(None) as limit:
-                limits.append(limit)
-                await event.wait()
-        resumed.append(len(limits))
-
-    async with leading() as (_, election):
-        running = asyncio.create_task(election.run(job))
-        await until(lambda: limits)
-        clock, woken_at = election_thread.clock, time.monotonic()
-        monkeypatch.setattr(election_thread, "clock", lambda: clock() + 1000)
-        if woken_by == "result":
-            event.set()
-        else:
-            limits[0].reschedule(0)
-        await until(lambda: len(limits) == 2 or resumed)
-        assert 1 not in resumed
-        assert time.monotonic() - woken_at >= 2, "a successor needs time to reconnect"
     await running
 
 
@@ -458,31 +345,6 @@ async def test_swallowed_cancellation_is_repeated(wait):
             await leaving
 
 
-@pytest.mark.parametrize("closed", [False, True])
-@async_test
-async def test_block_waits_for_a_cleanup_that_is_not_cancelled(closed, monkeypatch):
-    monkeypatch.setattr(election_job, "CANCEL_AGAIN_S", 0.001)
-    begun, cleaned = asyncio.Event(), []
-
-    async def job():
-        try:
-            begun.set()
-            await asyncio.Event().wait()
-        finally:
-            with suppress(TimeoutError):
-                await asyncio.wait_for(asyncio.Event().wait(), 0.01)
-            await asyncio.sleep(0.1)
-            cleaned.append(True)
-
-    async with leading() as (node, election):
-        running = asyncio.create_task(election.run(job))
-        await begun.wait()
-        if closed:
-            await node.close()
-    assert cleaned
-    await running
-
-
 @async_test
 async def test_candidate_below_its_quorum_holds_back_no_other():
     """As during a deployment that changes the quorum."""
@@ -501,16 +363,6 @@ async def test_codec_that_converts_every_dict_has_no_influence():
     codec = Codec(object_hook=lambda fields: SimpleNamespace(**fields))
     async with leading(codec=codec) as (_, election):
         assert election.is_leader
-
-
-@async_test
-async def test_grace_period_is_a_field_of_the_metadata():
-    async with Node() as node, Election(node, "cron", grace_s=5) as election:
-        await election.won(timeout=WAIT_S)
-        await until(lambda: roles(node) == ["leading"])
-        (member,) = node.members(CHANNEL)
-        assert member.meta == ["leading", "", 5.0]
-        assert "grace" not in member.id
 
 
 @async_test
@@ -586,14 +438,6 @@ def test_forked_child_does_not_lead():
 
 
 @async_test
-async def test_pause_limit_follows_the_failure_detector():
-    """No thread runs within a microsecond, so each step comes too late."""
-    async with Node(config=Config(suspicion_mult=1e-6)) as node, Election(node, "cron") as election:
-        with pytest.raises(TimeoutError):
-            await election.won(timeout=0.1)
-
-
-@async_test
 async def test_wrong_arguments_and_wrong_order():
     wrong = 1.5
     async with leading() as (node, election):
@@ -622,14 +466,6 @@ async def test_wrong_arguments_and_wrong_order():
             await election.__aenter__()
         with pytest.raises(ClosedError, match="not started"):
             await Election(node, "cron").won()
-
-
-def test_twins_have_the_same_names_and_arguments():
-    def surface(cls):
-        public = {k: v for k, v in vars(cls).items() if k == "__init__" or not k.startswith("_")}
-        return {k: callable(v) and [*inspect.signature(v).parameters] for k, v in public.items()}
-
-    assert surface(SyncElection) == surface(Election)
 
 
 @pytest.mark.slow

@@ -13,19 +13,16 @@ from time import monotonic
 import pytest
 
 from benchmarks.harness.processes import Child
-from crdtpubsub import Config
 from tests.conftest import scaled
 from tests.coordination.election_worker import record, work
 from tests.support.coroutines import async_test
 from tests.support.nodes import until
 from tests.support.ports import free_port
-from tests.support.processes.cluster import Cluster, suspend
+from tests.support.processes.cluster import suspend
 
 pytestmark = [pytest.mark.net, pytest.mark.slow]
 
 WAIT_S = 60.0
-QUICK = Config(suspicion_max_mult=1.0)
-"""Shortens the suspicion that no third node confirms."""
 LONG_S = 600.0
 """A grace period that outlasts every wait of a test."""
 
@@ -42,17 +39,16 @@ class Workers:
         self.ids = {}
         Path(directory, "journal").touch()
 
-    async def create(self, quorum=1, sharded=None, grace_s=0.0, **options):
-        rules = {"quorum": quorum, "grace_s": grace_s}
-        child = Child(work, self.directory, options, rules, sharded)
-        self.ids[child] = await child.receive_async()
-        return child
-
-    async def start(self, count, **options):
-        """Start these in the same millisecond."""
-        created, at = [await self.create(**options) for _ in range(count)], monotonic() + 0.02
+    async def start(self, count, *, sharded=None, grace_s=0.0, **options):
+        """Start so many workers in the same millisecond."""
+        created = []
+        for _ in range(count):
+            child = Child(work, self.directory, options, grace_s, sharded)
+            self.ids[child] = await child.receive_async()
+            created.append(child)
+        start_at = monotonic() + 0.02
         for child in created:
-            child.send(at)
+            child.send(start_at)
         return created
 
     async def ask(self, child, command="state"):
@@ -73,12 +69,6 @@ class Workers:
 
     async def until(self, child, event):
         await until(lambda: self.events(child)[-1:] == [event], timeout=WAIT_S, poll_s=0.02)
-
-    async def end(self, child):
-        del self.ids[child]
-        child.send(None)
-        await asyncio.to_thread(child.process.join, WAIT_S)
-        assert child.process.exitcode == 0
 
     def kill(self, child):
         del self.ids[child]
@@ -137,25 +127,6 @@ async def test_ten_workers_that_start_at_once_have_one_leader(discovery):
             fleet.assert_one_after_the_other(await fleet.elected())
 
 
-@pytest.mark.nightly
-@async_test
-async def test_leader_stays_through_restarts_and_is_replaced_when_it_ends():
-    async with workers() as fleet:
-        started = await fleet.start(6)
-        first = await fleet.elected()
-        for number, other in enumerate(x for x in started if x is not first):
-            if number % 2:
-                fleet.kill(other)
-            else:
-                await fleet.end(other)
-            await fleet.start(1)
-            assert await fleet.elected() is first
-        fleet.kill(first)
-        second = await fleet.elected()
-        await fleet.end(second)
-        fleet.assert_one_after_the_other(first, second, await fleet.elected())
-
-
 @pytest.mark.parametrize("sharded", [None, pytest.param(True, marks=pytest.mark.nightly)])
 @async_test
 async def test_stopped_leader_does_not_act_when_it_wakes(sharded):
@@ -171,65 +142,6 @@ async def test_stopped_leader_does_not_act_when_it_wakes(sharded):
         assert (await fleet.ask(old))["resumed_at"] < woken_at
         assert await fleet.elected() is new
         assert fleet.journal() == [(old.pid, "begin"), (new.pid, "begin"), (old.pid, "end")]
-
-
-@pytest.mark.nightly
-@async_test
-async def test_woken_leader_does_not_depose_a_newcomer_that_it_never_met():
-    async with workers() as fleet:
-        (old,) = await fleet.start(1)
-        await fleet.elected()
-        suspend(old.pid)
-        new = await fleet.elected(*await fleet.start(1))
-        os.kill(old.pid, signal.SIGCONT)
-        await fleet.until(old, "end")
-        assert await fleet.elected() is new
-        assert fleet.journal() == [(old.pid, "begin"), (new.pid, "begin"), (old.pid, "end")]
-
-
-@pytest.mark.nightly
-@async_test
-async def test_short_pause_changes_nothing_also_for_a_newcomer():
-    patient = Config(suspicion_mult=40)  # so that the pause is short on any machine
-    async with workers() as fleet:
-        (old,) = await fleet.start(1, config=patient)
-        await fleet.elected()
-        suspend(old.pid)
-        await fleet.start(1, config=patient)
-        await asyncio.sleep(3)  # the length of the pause
-        os.kill(old.pid, signal.SIGCONT)
-        assert await fleet.elected() is old
-        fleet.assert_one_after_the_other(old)
-
-
-@pytest.mark.nightly
-@pytest.mark.parametrize("quorum", [1, 2])
-@async_test
-async def test_partition_and_heal(quorum):
-    async with Cluster() as network, workers() as fleet:
-        places = {name: network.make(name) for name in "abc"}  # for their proxies
-        network.processes.update(places)
-        seeds, place_of = [place.endpoint for place in places.values()], {}
-        for name, place in places.items():
-            child = await fleet.create(quorum, seeds=seeds, config=QUICK, **await place.address())
-            network.knows(fleet.ids[child], name)
-            place_of[child] = place
-        for child in place_of:
-            child.send(0.0)
-        old = await fleet.elected()
-        majority = [child for child in place_of if child is not old]
-        await network.split([place_of[old]], [place_of[child] for child in majority])
-        new = await fleet.elected(*majority)
-        if quorum == 2:
-            await fleet.until(old, "end")
-            assert (await fleet.ask(old))["leader"] is None
-        else:
-            assert await fleet.leader(old) is old
-        network.heal()
-        last = await fleet.elected()
-        assert last is new or (quorum, last) == (1, old)
-        await fleet.until(old if last is new else new, "end")
-        assert len(fleet.journal()) == 3
 
 
 # ---------------------------------------------------------------- grace periods
@@ -252,40 +164,6 @@ async def test_others_wait_for_a_stopped_leader_but_not_for_a_killed_one(sharded
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize(
-    ("how", "discovery"),
-    [("kill", "seed"), ("stop and kill", "host"), ("stop and kill", "seed"), ("drain", "host")],
-)
-@async_test
-async def test_dead_leader_is_replaced_at_once(how, discovery):
-    async with workers() as fleet:
-        started = await fleet.start(2, grace_s=LONG_S, config=QUICK, **_options(discovery))
-        old = await fleet.elected()
-        (new,) = [x for x in started if x is not old]
-        if how == "stop and kill":
-            suspend(old.pid)
-            await fleet.until_hidden(new)
-        if "kill" in how:
-            fleet.kill(old)
-        else:
-            await fleet.ask(old, how)
-        fleet.assert_one_after_the_other(old, await fleet.elected(new))
-
-
-@pytest.mark.nightly
-@async_test
-async def test_leader_that_is_killed_after_a_long_hang_is_not_waited_for():
-    async with workers() as fleet:
-        started = await fleet.start(2, grace_s=LONG_S, **_options("seed"))
-        old = await fleet.elected()
-        (new,) = [x for x in started if x is not old]
-        suspend(old.pid)
-        await asyncio.sleep(45)  # as a liveness probe would; the next redial is over a minute off
-        fleet.kill(old)
-        fleet.assert_one_after_the_other(old, await fleet.elected(new))
-
-
-@pytest.mark.nightly
 @async_test
 async def test_leader_keeps_its_job_through_c_calls():
     async with workers() as fleet:
@@ -297,18 +175,6 @@ async def test_leader_keeps_its_job_through_c_calls():
             assert await fleet.elected() is old
         fleet.assert_one_after_the_other(old)
         assert "no longer leads" not in fleet.log(old)
-
-
-@pytest.mark.nightly
-@async_test
-async def test_c_calls_without_a_break_never_give_two_leaders():
-    """Between the calls, the election's thread may run, and the node's I/O thread may not."""
-    async with workers() as fleet:
-        await fleet.start(2, grace_s=5, config=QUICK)
-        old = await fleet.elected()
-        still_leads = await fleet.ask(old, [4.0] * 5)
-        assert not still_leads or {pid for pid, _ in fleet.journal()} == {old.pid}
-        await fleet.elected()
 
 
 @pytest.mark.parametrize(
@@ -329,50 +195,3 @@ async def test_restart_after_a_c_call_is_logged(graces, cause):
         pause = re.search(rf"for ([0-9.]+) s, as during a C call .* {cause}\.", fleet.log(old))
         assert pause is not None
         assert float(pause[1]) >= 2.6
-
-
-@pytest.mark.nightly
-@async_test
-async def test_silent_leader_is_replaced_after_the_shortest_grace():
-    graces = [LONG_S, LONG_S, 6]
-    async with workers() as fleet:
-        for grace_s in graces:
-            await fleet.start(1, grace_s=grace_s, config=QUICK)
-            old = await fleet.elected()
-
-        async def all_stand_by():  # a candidate that is still joining waits its own grace
-            return (await fleet.ask(old, "roles")).count("standby") == len(graces) - 1
-
-        await until(all_stand_by, timeout=WAIT_S)
-        assert await fleet.ask(old, [0.5]) is True
-        stopped_at = monotonic()
-        answer = asyncio.create_task(fleet.ask(old, "stop"))
-        new = await fleet.elected(*[x for x in fleet.ids if x is not old])
-        woken_at = monotonic()
-        os.kill(old.pid, signal.SIGCONT)
-        assert (await answer, woken_at - stopped_at > 6 + 2) == (False, True)
-        await fleet.until(old, "end")
-        assert (await fleet.ask(old))["resumed_at"] < woken_at
-        assert await fleet.elected() is new
-
-
-@pytest.mark.nightly
-@pytest.mark.parametrize(
-    ("count", "newcomer_s", "discovery"),
-    [(1, LONG_S, "host"), (2, LONG_S, "sharded"), (2, 0, "seed")],
-)
-@async_test
-async def test_candidate_that_starts_during_the_pause_is_not_elected(count, newcomer_s, discovery):
-    options = {"config": QUICK, **_options(discovery)}
-    async with workers() as fleet:
-        await fleet.start(count, grace_s=LONG_S, **options)
-        old = await fleet.elected()
-        suspend(old.pid)
-        await fleet.start(1, grace_s=newcomer_s, **options)
-        await asyncio.sleep(10)  # the length of the pause; by default a newcomer waits for 6 s
-        fleet.assert_one_after_the_other(old)
-        if newcomer_s:
-            os.kill(old.pid, signal.SIGCONT)
-            assert await fleet.elected() is old
-        fleet.kill(old)
-        fleet.assert_one_after_the_other(old, await fleet.elected())

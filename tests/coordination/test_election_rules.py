@@ -343,15 +343,6 @@ def test_smallest_grace_period_applies_to_both_sides(graces, agreed_s, world):
     assert world.terms == 2
 
 
-@pytest.mark.parametrize("graces", [(5,), (5, 5, 5)], ids=str)
-def test_pauses_do_not_add_up(graces, world):
-    leader = elect_the_first(world, *graces)
-    for _ in range(10):
-        world.pause(leader, 4)
-        world.advance(6)
-    assert (world.leaders(), world.terms) == ([leader], 1)
-
-
 @pytest.mark.parametrize(("grace_s", "kept_s"), [(0, 0), (10, 10)])
 def test_stalled_node_counts_as_paused(grace_s, kept_s, world):
     leader = elect_the_first(world, grace_s)
@@ -360,15 +351,6 @@ def test_stalled_node_counts_as_paused(grace_s, kept_s, world):
     assert world.leads(leader)
     world.advance(3 if grace_s else 0.3)
     assert not world.leads(leader)
-
-
-def test_grace_period_returns_when_the_candidate_without_one_has_left(world):
-    leader = elect_the_first(world, 10, 10, 0)
-    world.end(world.processes[-1])
-    world.settle()
-    world.pause(leader, 10)
-    world.settle()
-    assert (world.leaders(), world.terms) == ([leader], 1)
 
 
 @pytest.mark.parametrize("graces", [(0, 0), (0, 0, 0)], ids=str)

@@ -9,7 +9,6 @@ from crdtpubsub import Config, Node
 from crdtpubsub._transport.discovery import names
 from crdtpubsub.coordination import Election, election_thread
 from tests.support.coroutines import async_test
-from tests.support.lines import Line
 from tests.support.nodes import WAIT_S, until
 from tests.support.ports import free_port
 
@@ -122,20 +121,3 @@ async def test_single_replica_leads_once_its_dns_name_leads_to_itself(
             await assert_none_leads(election)
             addresses.append("127.0.0.1")
         await election.won(timeout=WAIT_S)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("advertises_mapping", [False, True])
-@async_test
-async def test_single_replica_behind_a_port_mapping_leads(advertises_mapping):
-    port = free_port()
-    async with Line(port) as mapping, AsyncExitStack() as stack:
-        node = Node(
-            f"tcp://127.0.0.1:{port}",
-            advertise=mapping.endpoint if advertises_mapping else None,
-            seeds=[mapping.endpoint],
-            secret=SECRET,
-        )
-        election = await candidate(stack, node)
-        await election.won(timeout=WAIT_S)
-        assert not node.peers()

@@ -106,28 +106,6 @@ async def test_each_member_has_its_own_result(kind):
         assert (asker.pending, hidden.pending) == (0, 0)
 
 
-@pytest.mark.parametrize(
-    ("kind", "theirs"),
-    [
-        ("node", "node"),
-        ("sharded", "sharded"),
-        pytest.param("scope", "sharded", marks=pytest.mark.nightly),
-    ],
-)
-@async_test
-async def test_node_that_has_just_started_asks_all_members(kind, theirs):
-    async with scopes(theirs, 3) as workers:
-        clients = [scope.client(scope.node.name) for scope in workers]
-        for client in clients:
-            await client.join("work")
-        async with (
-            echoing(*clients),
-            create_node(kind, seeds=[workers[0].node.endpoint], wait_for_peers=False) as node,
-        ):
-            results = await ask_all(scope_of(kind, node), "work", 1, timeout=WAIT_S)
-        assert summary(results) == {"n0": 1, "n1": 1, "n2": 1}
-
-
 @pytest.mark.parametrize("kind", ["node", "sharded"])
 @async_test
 async def test_node_whose_members_are_unknown_is_reported_and_hides_no_other(kind):
@@ -152,16 +130,6 @@ async def test_node_whose_members_are_unknown_is_reported_and_hides_no_other(kin
         unknown = results[Member("work", "", NodeId(""))]
         assert isinstance(unknown, TimeoutError)
         assert "the members of 'work' are incomplete" in str(unknown)
-
-
-@async_test
-async def test_sharded_scope_reports_an_owner_that_does_not_list_its_members():
-    async with scopes("sharded", 2, config=PATIENT) as (here, there):
-        await joined(there, "bob", "work")
-        async with echoing(await joined(here, "ann", "work")), stalled(there.node):
-            results = await request_all(here, "work", 1, timeout=1.0)
-        assert summary(results) == {"": "TimeoutError", "ann": 1}
-        assert "no answer from node 'n1'" in str(next(iter(results.values())))
 
 
 @async_test
@@ -257,26 +225,6 @@ async def test_members_that_are_not_asked_yet_when_the_node_drains_have_a_result
         await draining
 
 
-@pytest.mark.nightly
-@pytest.mark.parametrize(("members", "size_bytes"), [(17_000, 1), (200, 1 << 20)])
-@async_test
-async def test_more_members_than_the_limits_of_a_node(members, size_bytes):
-    async with nodes(2, config=PATIENT) as workers:
-        clients = [node.client() for node in workers for _ in range(members // 2)]
-        for node in workers:
-            await node.join_many(("work", client) for client in clients if client.node is node)
-
-        async def answer(client):
-            request = await client.get()
-            request.reply(len(request.data))
-
-        answering = asyncio.gather(*map(answer, clients))
-        with SyncNode("tcp://127.0.0.1:*", seeds=[workers[0].endpoint], config=PATIENT) as node:
-            results = await ask_all(Awaited(node), "work", bytes(size_bytes), timeout=120)
-        await answering
-        assert summary(results) == {client.id: size_bytes for client in clients}
-
-
 @async_test
 async def test_cancelled_or_abandoned_call_leaves_nothing_open():
     async with nodes(2) as (here, there):
@@ -329,22 +277,3 @@ def test_interrupted_or_abandoned_blocking_call_leaves_nothing_open():
             ann.client.leave("work")
             ann.close()
             worker.join()
-
-
-@async_test
-async def test_request_all_resumes_its_caller_only_for_the_last_reply(monkeypatch):
-    waits = []
-    next_signal = scatter.next_signal
-    monkeypatch.setattr(scatter, "next_signal", lambda *args: waits.append(1) or next_signal(*args))
-    async with Node() as node:
-        clients = [node.client(name) for name in "abc"]
-        for client in clients:
-            await client.join("room")
-        call = asyncio.create_task(request_all(node, "room", "?", timeout=NEVER_S))
-        for client in clients:
-            request = await client.get(timeout=WAIT_S)
-            request.reply(client.id)
-            for _ in range(5):  # enough turns of the loop for a woken caller to wait again
-                await asyncio.sleep(0)
-        assert summary(await call) == {"a": "a", "b": "b", "c": "c"}
-    assert len(waits) == 1

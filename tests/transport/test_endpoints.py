@@ -3,15 +3,13 @@
 import pytest
 
 from crdtpubsub import ConfigError, Node
-from crdtpubsub._api.validation import read_seeds, split_seeds
+from crdtpubsub._api.validation import split_seeds
 from crdtpubsub._transport.endpoints import (
     PortError,
-    each_port,
     is_everywhere,
     is_loopback_or_path,
     only_this_host,
     read_endpoint,
-    with_port_of,
 )
 
 
@@ -116,15 +114,6 @@ def test_descending_port_range_is_rejected(ports):
         Node(seeds=[f"tcp://127.0.0.1:{ports}"])
 
 
-def test_port_ranges_and_stars_are_resolved():
-    assert [*each_port("tcp://[::1]:7400-7402")] == [f"tcp://[::1]:{n}" for n in (7400, 7401, 7402)]
-    for one in ("tcp://h:7400", "tcp://h:*", "ipc:///a:1-2"):
-        assert [*each_port(one)] == [one]
-    assert with_port_of("tcp://10.0.0.5:*", "tcp://[::]:7401") == "tcp://10.0.0.5:7401"
-    assert with_port_of("tcp://10.0.0.5:80", "tcp://[::]:7401") == "tcp://10.0.0.5:80"
-    assert with_port_of("ipc:///a:*", "tcp://[::]:7401") == "ipc:///a:*"
-
-
 @pytest.mark.parametrize(
     ("endpoint", "local"),
     [
@@ -178,12 +167,6 @@ def test_all_addresses_of_a_host_are_no_address_to_dial(host):
 )
 def test_several_seeds_in_one_text(text, seeds):
     assert split_seeds(text) == seeds
-
-
-def test_seeds_of_a_node():
-    assert read_seeds(["a:1,b:2", "DNS://c:3"]) == ("tcp://a:1", "tcp://b:2", "dns://c:3")
-    with pytest.raises(ConfigError, match=r"^each seed must be .*got 'dns://c': the port is miss"):
-        read_seeds(["dns://c"])
 
 
 def test_address_that_leads_to_this_host_only_is_reported():

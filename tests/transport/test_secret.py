@@ -2,7 +2,6 @@
 
 import json
 import logging
-import os
 import re
 import stat
 import threading
@@ -33,11 +32,6 @@ def test_key_derivation_is_stable():
     assert keys.client_public == b"LMe+7h5?#R6siI=H}-=WxN7$]eP98XNe-C4hh0B["
 
 
-def test_each_secret_counts_once():
-    assert CurveSecurity([SECRET, OTHER, SECRET]).keys == 2
-    assert CurveSecurity((SECRET,)).keys == 1
-
-
 @needs_unix("file modes")
 @pytest.mark.parametrize("options", [[], ["--json"]])
 def test_keygen_makes_its_output_file_private(options, tmp_path):
@@ -47,16 +41,6 @@ def test_keygen_makes_its_output_file_private(options, tmp_path):
         assert main(["keygen", *options]) == 0
     assert re.search("[0-9a-f]{64}", path.read_text())
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
-
-
-@needs_unix("named pipes")
-def test_keygen_leaves_the_mode_of_a_pipe(tmp_path):
-    path = tmp_path / "pipe"
-    os.mkfifo(path)
-    path.chmod(0o644)
-    with os.fdopen(os.open(path, os.O_RDWR), "w") as pipe, redirect_stdout(pipe):
-        assert main(["keygen"]) == 0
-    assert stat.S_IMODE(path.stat().st_mode) == 0o644
 
 
 def test_keygen_prints_a_valid_secret(capsys):

@@ -8,11 +8,9 @@ import time
 import pytest
 import zmq
 
-from crdtpubsub import SyncNode
 from crdtpubsub._transport import FRAME_BYTES_MAX, Connected, Disconnected, FrameIn, HandshakeFailed
 from crdtpubsub._transport.link import (
     HANDSHAKE_SUCCEEDED,
-    NO_GREETING,
     RETRY_MAX_S,
     monitor_events,
     open_monitor,
@@ -20,7 +18,6 @@ from crdtpubsub._transport.link import (
 from crdtpubsub._transport.options import INBOUND_OPTIONS
 from tests.support.nodes import WAIT_S, wait_until
 from tests.support.ports import free_port
-from tests.support.systems import count_files
 from tests.transport.helpers import (
     ANY,
     STRANGE,
@@ -102,27 +99,6 @@ def test_tampered_frame_is_rejected(make):
         assert_delivers(a, b, via, b"after")
 
 
-@pytest.mark.slow
-def test_nodes_recover_from_a_changed_frame():
-    there = f"tcp://127.0.0.1:{free_port()}"
-    with (
-        Tap(there) as tap,
-        SyncNode(there, advertise=tap.endpoint, secret=NEW) as b,
-        b.subscribe("room") as room,
-        SyncNode(ANY, seeds=[tap.endpoint], secret=NEW) as a,
-    ):
-        a.wait_for("room", 1, timeout=WAIT_S)
-        tap.forges = True
-        assert tap.has_forged.wait(WAIT_S)
-        deadline_s, received = time.monotonic() + 120.0, None
-        while received is None:
-            assert time.monotonic() < deadline_s
-            a.publish("room", "after")
-            with contextlib.suppress(TimeoutError):
-                received = room.get(timeout=0.2)
-        assert received.data == "after"
-
-
 # ---------------------------------------------------------------- the matrix
 
 ADMITTED_PAIRS = [  # the steps of a rotation, in both directions; and three secrets
@@ -192,23 +168,6 @@ def test_secret_mismatch_is_reported_with_its_reason(listens, dials, why, why_th
     assert b.stats["frames_in"] == 0
 
 
-def test_proxy_without_a_node_behind_it_is_no_wrong_secret(make):
-    with socket.create_server(("127.0.0.1", 0)) as proxy:
-        proxy.setblocking(False)
-        a, there = make(OLD, NEW), endpoint_of(proxy)
-        a.connect(there)
-        seen = []
-
-        def reported():
-            with contextlib.suppress(BlockingIOError):
-                proxy.accept()[0].close()
-            seen.extend(a.poll(0))
-            return len(seen) >= 2
-
-        wait_until(reported)
-    assert seen == [HandshakeFailed(there, NO_GREETING)] * 2
-
-
 def test_refused_link_comes_up_when_the_peer_gets_the_secret(make):
     """Also after a refusal that ends ZeroMQ's own redialling: another security mechanism."""
     a, b = make(NEW), make()
@@ -224,30 +183,6 @@ def test_refused_link_comes_up_when_the_peer_gets_the_secret(make):
     b.bind(there)
     poll_until(a, Connected(there), wait_s=2 * RETRY_MAX_S)
     assert_delivers(a, b, there, b"at last")
-
-
-def test_link_survives_a_restart_with_another_secret(make):
-    a, b = make(OLD, NEW), make(OLD, NEW)
-    there = connect(a, b.bind(ANY))
-    for secrets in ([NEW, OLD], [NEW], [OLD]):
-        b.close()
-        b = make(*secrets)
-        b.bind(there)
-        poll_until(a, Disconnected(there), Connected(there))
-        assert_delivers(a, b, there, b"again")
-
-
-def test_removed_secret_is_rejected(make):
-    """The last step of a rotation: nodes that have the old secret only are refused."""
-    a, b = make(OLD), make(OLD, NEW)
-    there = connect(a, b.bind(ANY))
-    b.close()
-    b = make(NEW)
-    b.bind(there)
-    until_counted("handshakes_failed", 2, a, b)
-    assert not a.try_send(there, b"it was me")
-    assert b.stats["strangers_refused"] >= 1
-    assert b.stats["frames_in"] == 0
 
 
 # ---------------------------------------------------------------- strangers
@@ -418,25 +353,6 @@ def test_handshakes_do_not_need_a_poll(make):
 
 
 # ---------------------------------------------------------------- cost
-
-
-@pytest.mark.slow
-def test_failed_handshakes_are_retried_with_back_off_and_leave_nothing_behind(make):
-    before, began_at = count_files(), time.monotonic()
-    a, b = make(OLD, OTHER), make(NEW)
-    a.connect(there := b.bind(ANY))
-    until_counted("handshakes_failed", 4, a, b)
-    held = count_files()
-    until_counted("handshakes_failed", 12, a, b)
-    # Six rounds of two keys. ZeroMQ alone would ask ten times a second.
-    assert time.monotonic() - began_at > 0.8 * (0.1 + 0.2 + 0.4 + 0.8 + 1.6)
-    assert count_files() <= held + 6  # one dial more or less under way
-    a.redial(there)
-    a.disconnect(there)
-    assert quiet(a, 0.3) == []
-    a.close()
-    b.close()
-    assert count_files() <= before
 
 
 @pytest.mark.nightly

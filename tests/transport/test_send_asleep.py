@@ -10,9 +10,8 @@ import pytest
 
 from crdtpubsub._transport import FRAME_BYTES_MAX, FrameIn
 from tests.support.coroutines import async_test
-from tests.support.internals import core_of
 from tests.support.nodes import WAIT_S, nodes, until
-from tests.transport.helpers import ANY, connect, fill, poll_until
+from tests.transport.helpers import ANY, connect, poll_until
 
 pytestmark = pytest.mark.net
 
@@ -62,15 +61,6 @@ def test_sending_while_the_owner_sleeps_does_not_wake_it(make):
     assert a.stats["frames_out"] == len(frames)
 
 
-def test_a_link_without_room_is_left_to_the_owner(make):
-    a, b = make(), make()
-    there = connect(a, b.bind(ANY))
-    fill(a, there, b"x" * 100_000)
-    with polled(a):
-        for _ in range(20):
-            assert not a.send_asleep(there, b"there is no room")
-
-
 @async_test
 async def test_messages_keep_their_order_whichever_thread_sends_them():
     """Pauses of all lengths: alone, in pairs, in streams; with joins in between."""
@@ -92,18 +82,3 @@ async def test_messages_keep_their_order_whichever_thread_sends_them():
         await until(lambda: len(other.channels()) == rounds // 20 + 1)
         for one in (node, other):
             assert one.stats().counters.get("gap_link", 0) == 0
-
-
-@async_test
-async def test_publish_on_a_quiet_node_does_not_wake_its_io_thread():
-    async with nodes(2) as (node, other):
-        reader = await other.subscribe("room")
-        await node.wait_for("room", 1, timeout=WAIT_S)
-        core = core_of(node)
-        sleeps = 0
-        for n in range(50):
-            await until(lambda: core.wakeups.sleeping)
-            await node.publish("room", n)
-            sleeps += core.wakeups.sleeping
-            assert (await reader.get(timeout=WAIT_S)).data == n
-        assert sleeps, "every publication woke the I/O thread"

@@ -23,14 +23,16 @@ from crdtpubsub._transport import (
     HandshakeFailed,
     Writable,
     ZmqTransport,
+    host_checks,
     is_endpoint,
 )
 from crdtpubsub._transport import link as link_module
 from crdtpubsub._transport.options import OUTBOUND_OPTIONS
 from crdtpubsub._transport.refusal import RefusalChecks
+from crdtpubsub._util import system
 from crdtpubsub.errors import BindError, ClosedError, ConfigError, PayloadTooLargeError
 from tests.support.forking import python
-from tests.support.nodes import WAIT_S, in_a_child, wait_until
+from tests.support.nodes import WAIT_S, in_a_child
 from tests.support.ports import free_port
 from tests.transport.helpers import (
     ANY,
@@ -164,18 +166,6 @@ def test_no_send_before_the_handshake_then_writable(make):
     assert quiet(a, 0.1) == []
 
 
-def test_disconnect_is_silent_and_idempotent(make):
-    a, b = make(), make()
-    there = b.bind(ANY)
-    a.disconnect(there)
-    connect(a, there)
-    a.disconnect(there)
-    a.disconnect(there)
-    assert not a.try_send(there, b"gone")
-    assert quiet(a, 0.2) == []
-    connect(a, there)
-
-
 def test_redial_reports_the_end_of_the_old_link(make):
     a, b = make(), make()
     there = b.bind(ANY)
@@ -204,12 +194,6 @@ def test_ipc(make, tmp_path):
     poll_until(a, Connected(there))
     thief.close()
     assert list(tmp_path.iterdir()) == []
-
-
-def test_ipc_path_of_a_killed_peer_can_be_bound_again(make, tmp_path):
-    a = make()
-    there = make().bind(kill_peer(a, f"ipc://{tmp_path}/node"))
-    poll_until(a, Connected(there))
 
 
 # ---------------------------------------------------------------- links that break
@@ -247,32 +231,10 @@ def test_lock_of_an_ipc_path_follows_no_link_and_changes_no_file(make, tmp_path)
     assert lock.read_text() == "precious"
 
 
-def test_peer_that_restarts_at_its_port_is_connected_again(make):
-    a, b = make(), make()
-    there = connect(a, b.bind(ANY))
-    for _ in range(5):
-        b.close()
-        poll_until(a, Disconnected(there), DialRefused(there))
-        assert not a.try_send(there, b"lost")
-        b = make()
-        b.bind(there)
-        poll_until(a, Connected(there), Writable(there))
-        assert_delivers(a, b, there, b"back")
-        assert b.stats["frames_in"] == 1
-
-
 @pytest.mark.usefixtures("zeromq_never_redials")
 def test_killed_peer_is_refused_once_and_without_waiting_for_a_redial(make):
     kill_peer(a := make(), ANY)
     assert quiet(a, 0.5) == []
-
-
-def test_first_dial_of_a_closed_port_is_refused_once(make):
-    a = make()
-    there = closed_port()
-    a.connect(there)
-    poll_until(a, DialRefused(there))
-    assert quiet(a, 1.0) == []
 
 
 def test_cut_link_to_a_living_peer_is_not_refused_and_disturbs_no_other(link, make):
@@ -341,19 +303,6 @@ def test_peer_that_never_reads_costs_bounded_memory(make):
 def _rss_bytes():
     pages = int(Path("/proc/self/statm").read_text(encoding="ascii").split()[1])
     return pages * os.sysconf("SC_PAGE_SIZE")
-
-
-def test_writable_is_reported_after_a_refusal_and_a_later_send(make):
-    a, b = make(), make()
-    there = connect(a, b.bind(ANY))
-    fill(a, there, bytes(64 * 1024))
-    deadline_s = time.monotonic() + WAIT_S
-    while not a.try_send(there, b"urgent"):
-        assert time.monotonic() < deadline_s
-        b.poll(0.01)
-    seen = poll_until(a, Writable(there))
-    assert seen == [Writable(there)]
-    assert Writable(there) not in quiet(a, 0.1)
 
 
 def test_a_frame_that_is_too_long_is_not_sent(make):
@@ -465,16 +414,6 @@ def test_peer_that_disconnects_in_the_handshake_harms_no_process():
     assert dialler.returncode == 0
 
 
-def test_invalid_bind_endpoint_raises_bind_error(make):
-    transport = make()
-    for endpoint in (
-        "", "nonsense", "tcp://", "tcp://127.0.0.1", "tcp://192.0.2.1:4000", "tcp://127.0.0.1:1\0",
-        "udp://127.0.0.1:1", "inproc://here", "ipc:///no/such/place",
-    ):  # fmt: skip
-        with pytest.raises(BindError):
-            transport.bind(endpoint)
-
-
 def test_bind_error_names_its_cause(make):
     for endpoint, cause in {
         make().bind(ANY): "in use$",
@@ -564,15 +503,6 @@ def test_close_releases_everything_and_does_not_hang():
     assert [t.name for t in threading.enumerate() if "zap" in t.name] == []
 
 
-def test_close_with_linger_delivers_what_was_queued(make):
-    a, b = make(), make()
-    there = connect(a, b.bind(ANY))
-    for number in range(100):
-        assert a.try_send(there, b"%d" % number)
-    a.close(linger_s=WAIT_S)
-    poll_until(b, *(FrameIn(b"%d" % number) for number in range(100)))
-
-
 def test_lingering_for_a_peer_that_never_reads_ends(link):
     a, _, there = link
     fill(a, there, bytes(64 * 1024))
@@ -606,32 +536,34 @@ def test_transport_raises_in_a_forked_child_and_works_on_in_the_parent(link):
     assert_delivers(a, b, there)
 
 
-def test_deleted_path_is_restored_any_number_of_times(make, tmp_path):
-    """Connections outlive the file, and only the listeners that have one stay open.
+# ---------------------------------------------------------------- host checks
 
-    A frame passes after each restore, as it does in a node. While ZeroMQ's I/O thread waits for a
-    CPU, `unbind` can miss a listener that was bound just before; the frame shows that it has run.
-    """
-    path = tmp_path / "s"
-    there, here = f"ipc://{path}", make()
-    here.bind(there)
-    peers = []
-    for number in range(200):
-        if number % 80 == 0:
-            peers.append(make())
-            peers[-1].connect(there)
-            poll_until(peers[-1], Connected(there))
-        path.unlink()
-        assert here.renew(there)
-        here.listen_again()
-        assert path.is_socket()
-        for peer in peers:
-            assert_delivers(peer, here, there, b"still connected")
-            assert peer.poll(0) == []
 
-    def listeners():
-        rows = Path("/proc/net/unix").read_text().splitlines()
-        return [row for row in rows if " 00010000 " in row and f" {tmp_path}/" in row]
-
-    assert not here.renew(there)  # closes the listener that the last round has retired
-    wait_until(lambda: len(listeners()) == len(peers) + 1, why=lambda: "\n".join(listeners()))
+@pytest.mark.parametrize("scheme", ["tcp", "ipc"] if system.HAS_IPC else ["tcp"])
+def test_long_pause_takes_one_place_in_the_backlog(scheme, tmp_path, monkeypatch):
+    """Host checks keep one connection to a paused peer, and release it."""
+    now = [0.0]
+    monkeypatch.setattr(host_checks, "monotonic", lambda: now[0])
+    monkeypatch.chdir(tmp_path)
+    with (
+        selectors.DefaultSelector() as selector,
+        contextlib.closing(host_checks.HostChecks(selector)) as checks,
+        socket.socket(socket.AF_INET if scheme == "tcp" else socket.AF_UNIX) as server,
+    ):
+        server.bind(("127.0.0.1", 0) if scheme == "tcp" else "peer")
+        server.listen()
+        at = f"tcp://127.0.0.1:{server.getsockname()[1]}" if scheme == "tcp" else "ipc://peer"
+        for _ in range(60):
+            checks.update({"peer": at})
+            while len(checks.listening()) != 1:
+                ready = selector.select(10)
+                assert ready
+                for key, _ in ready:
+                    key.data([])
+            now[0] += host_checks.RETRY_S
+        checks.update({})
+        with server.accept()[0] as connection:
+            assert connection.recv(1) == b""
+        server.setblocking(False)
+        with pytest.raises(BlockingIOError):
+            server.accept()

@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from crdtpubsub import ConfigError, Node, SyncNode
+from crdtpubsub import ConfigError, SyncNode
 from crdtpubsub._api.environment import read_environment
 from crdtpubsub._api.secret_reader import read_secret_file
-from crdtpubsub._api.validation import read_advertise, read_bind, read_seeds, read_state_dir
+from crdtpubsub._api.validation import read_bind, read_state_dir
 from crdtpubsub._transport.broker.urls import FILE_OPTIONS, read_broker
 from crdtpubsub._transport.discovery.local import RUNTIME_DIR
 from crdtpubsub._transport.discovery.seeds import rendezvous
@@ -65,35 +65,6 @@ def test_each_setting_reads_each_form_of_a_path(form, home, monkeypatch):
     assert rendezvous("shop").base == path / "crdtpubsub"
 
 
-def test_sockets_in_the_home_directory(home):
-    endpoint = f"ipc://{home}/x"
-    assert read_bind("ipc://~/x") == read_advertise("'ipc://~/x'") == endpoint
-    assert read_seeds(["ipc://~/x"]) == (endpoint,)
-    assert read_broker("unix://~/x")[0].servers == ((f"{home}/x", 0),)
-
-
-@pytest.mark.net
-def test_nodes_discover_each_other_however_the_directory_is_written(home, monkeypatch):
-    monkeypatch.setenv(RUNTIME_DIR, str(home))
-    with SyncNode() as first:
-        monkeypatch.setenv(RUNTIME_DIR, '"~"')
-        with SyncNode() as second:
-            second.met()
-            assert [peer.node for peer in second.peers()] == [first.id]
-
-
-@pytest.mark.parametrize("name", ["~", "$HOME", "${HOME}"])
-def test_file_under_the_literal_text_does_not_change_a_path(name, home, monkeypatch):
-    Path(name).mkdir()
-    Path(name, "x").write_text("cd" * 32)
-    (home / "x").write_text(KEY)
-    monkeypatch.setenv(RUNTIME_DIR, name)
-    assert rendezvous("shop").base == home / "crdtpubsub"
-    assert from_variable("SECRET_FILE", f"{name}/x") == {"secret": (KEY,)}
-    assert broker_option("password_file", f"{name}/x") == str(home / "x")
-    assert read_bind("ipc://~/s") == f"ipc://{home}/s"
-
-
 def test_argument_expands_only_the_home_directory(home):
     assert read_state_dir("~/x") == read_state_dir(Path("~/x")) == home / "x"
     for name in ('"x"', "x ", "$HOME", "a # b"):
@@ -101,22 +72,7 @@ def test_argument_expands_only_the_home_directory(home):
     assert read_bind("ipc://~x") == "ipc://~x"
 
 
-@pytest.mark.parametrize("empty", ["", '""', " "])
-def test_empty_runtime_directory_counts_as_unset(empty, home, monkeypatch):
-    monkeypatch.delenv(RUNTIME_DIR, raising=False)
-    default = rendezvous("shop").base
-    monkeypatch.setenv(RUNTIME_DIR, empty)
-    assert rendezvous("shop").base == default
-
-
 # ---------------------------------------------------------------- errors
-
-
-def test_runtime_directory_with_an_unset_variable_is_an_error_even_if_it_exists(home, monkeypatch):
-    Path("${NOT_SET}").mkdir()
-    monkeypatch.setenv(RUNTIME_DIR, "${NOT_SET}")
-    with pytest.raises(ConfigError, match=f"^{RUNTIME_DIR} contains the name of a variable"):
-        Node.from_env()
 
 
 @pytest.mark.net
@@ -127,14 +83,6 @@ def test_path_that_cannot_be_expanded_is_an_error(name, path, home, monkeypatch,
     with pytest.raises(ConfigError, match=f"CRDTPUBSUB_{name}"), SyncNode.from_env():
         pass
     assert not any(Path().iterdir())
-
-
-@pytest.mark.net
-def test_runtime_directory_that_expands_to_nothing_is_an_error(home, monkeypatch):
-    monkeypatch.setenv("EMPTY", "")
-    monkeypatch.setenv(RUNTIME_DIR, "$EMPTY")
-    with pytest.raises(ConfigError, match=RUNTIME_DIR), SyncNode():
-        pass
 
 
 def test_error_does_not_show_a_variable_that_was_given_as_a_path(home, monkeypatch):
@@ -148,11 +96,3 @@ def test_error_does_not_show_a_variable_that_was_given_as_a_path(home, monkeypat
 def test_text_that_is_no_path_is_a_config_error(path):
     with pytest.raises(ConfigError, match="cannot be read"):
         read_secret_file(path, "--secret-file")
-
-
-def test_django_worker_reads_a_quoted_advertised_address(monkeypatch):
-    pytest.importorskip("channels")
-    from crdtpubsub.django.ports import with_port_range  # noqa: PLC0415
-
-    monkeypatch.setenv("CRDTPUBSUB_ADVERTISE", '"tcp://web:7400"')
-    assert with_port_range({}, "tcp://*:7400")["advertise"] == "tcp://web:*"

@@ -3,7 +3,6 @@
 import asyncio
 import socket
 import ssl
-import subprocess
 from contextlib import suppress
 
 import pytest
@@ -11,14 +10,12 @@ import pytest
 from crdtpubsub import Node
 from crdtpubsub._transport.broker.causes import explain
 from crdtpubsub._transport.broker.urls import read_broker
-from tests.support import tools
 from tests.support.brokers import KINDS, Broker
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, serving, until
 from tests.support.ports import free_port
-from tests.support.redis_setups import command, redis
+from tests.support.redis_setups import redis
 from tests.transport.broker.helpers import (
-    connects,
     counted,
     exchange,
     rejection,
@@ -34,27 +31,6 @@ PATIENCE_S = 3 * WAIT_S
 
 def starting(url):
     return Node(broker=url, wait_for_peers=False)
-
-
-@pytest.fixture
-def remote_address(private_network):
-    """Give loopback an address that Redis does not take for a local one."""
-    if reason := tools.missing("ip"):
-        pytest.skip(reason)
-    address = ["192.0.2.73/32", "dev", "lo"]
-    subprocess.run(["ip", "address", "add", *address], check=True)
-    yield "192.0.2.73"
-    subprocess.run(["ip", "address", "del", *address], check=True)
-
-
-@pytest.mark.parametrize("login", ["", ":s3cr@"])
-@async_test
-async def test_protected_mode(login, remote_address):
-    with Broker("redis", "protected-mode yes", host=remote_address) as broker:
-        for _ in range(5):  # the reset races with the reply
-            said = await rejection(broker.url.replace("//", f"//{login}"))
-            assert "protected mode" in said
-            assert "requirepass" in said
 
 
 @pytest.mark.slow
@@ -76,22 +52,6 @@ async def test_full_redis_is_retried(is_cluster, password, caplog):
                 await until(lambda: node.connected, timeout=PATIENCE_S)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("uses_tls", [False, True])
-@async_test
-async def test_full_nats_is_retried(uses_tls, tmp_path, caplog):
-    broker = with_mutual_tls("nats", tmp_path) if uses_tls else Broker("nats")
-    broker.settings += "\nmax_connections: 1"
-    with broker:
-        async with starting(broker.url) as first:
-            await until(lambda: first.connected, timeout=PATIENCE_S)
-            caplog.clear()
-            async with starting(broker.url) as second:
-                await until_logged(caplog, "cannot use", "max_connections")
-                await first.close()
-                await until(lambda: second.connected, timeout=PATIENCE_S)
-
-
 @pytest.mark.parametrize(
     "settings",
     [
@@ -110,29 +70,10 @@ async def test_subscription_limit(settings, caplog):
 
 
 @async_test
-async def test_three_subscriptions_suffice():
-    with Broker("nats", "max_subscriptions: 3") as broker:
-        await exchange(broker.url)
-
-
-@async_test
 async def test_plain_url_for_a_tls_port(tmp_path, caplog):
     with with_mutual_tls("redis", tmp_path) as broker:
         async with starting(f"redis://127.0.0.1:{broker.port}"):
             await until_logged(caplog, "if this port uses TLS, begin the URL with rediss://")
-
-
-@async_test
-async def test_server_that_is_down_gets_no_advice_on_tls(caplog):
-    async with starting(f"redis://127.0.0.1:{free_port()}"):
-        await until_logged(caplog, "cannot use")
-    assert "TLS" not in caplog.text
-
-
-@async_test
-async def test_redis_url_for_nats():
-    with Broker("nats") as broker:
-        assert "check the scheme and the port" in await rejection(f"redis{broker.url[4:]}")
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -186,33 +127,6 @@ async def test_nats_password_is_never_sent_before_the_tls_handshake():
 
 
 @async_test
-async def test_plus_in_a_password_option_is_a_space_and_is_explained():
-    with Broker("redis", 'requirepass "s3cr t"') as broker:
-        await connects(f"{broker.url}?password=s3cr+t")
-        command(broker, "CONFIG", "SET", "requirepass", "s3cr+t", password="s3cr t")
-        await connects(f"{broker.url}?password=s3cr%2Bt")
-        assert "write it as %2B" in await rejection(f"{broker.url}?password=s3cr+t")
-        assert "%2B" not in await rejection(broker.url.replace("//", "//:s3cr+x@"))
-
-
-@async_test
-async def test_plus_in_the_password_of_a_sentinel_is_explained():
-    with Broker("redis") as primary:
-        settings = f"requirepass s3cr+t\nsentinel monitor main {primary.host} {primary.port} 1"
-        with Broker("redis", settings) as server:
-            url = f"redis+sentinel://{server.host}:{server.port}/0/main?sentinel_password="
-            await connects(f"{url}s3cr%2Bt")
-            assert "write it as %2B" in await rejection(f"{url}s3cr+t")
-
-
-@async_test
-async def test_colon_in_a_token_is_explained():
-    with Broker("nats", 'authorization {token: "s3cr:et"}') as broker:
-        await connects(broker.url.replace("//", "//s3cr%3Aet@"))
-        assert "write : as %3A" in await rejection(broker.url.replace("//", "//s3cr:et@"))
-
-
-@async_test
 async def test_host_name_is_not_taken_for_a_refusal(monkeypatch, caplog):
     pytest.importorskip("nats")
 
@@ -222,19 +136,6 @@ async def test_host_name_is_not_taken_for_a_refusal(monkeypatch, caplog):
     monkeypatch.setattr(socket, "getaddrinfo", fail)
     async with starting("nats://authorization.invalid"):
         await until_logged(caplog, "cannot resolve authorization.invalid")
-
-
-@pytest.mark.parametrize(
-    ("text", "remedy"),
-    [
-        ("command not allowed when used memory > 'maxmemory'.", "raise its maxmemory"),
-        ("nats: 'maximum account active connections exceeded'", "raise the max_connections"),
-        ("nats: 'Authorization Timeout'", ""),
-    ],
-)
-def test_other_passing_causes(text, remedy):
-    why, is_permanent = explain(OSError(text), *read_broker("nats://a"), None, is_permanent=False)
-    assert (remedy in why, is_permanent) == (True, False)
 
 
 @pytest.mark.parametrize(

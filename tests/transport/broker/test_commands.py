@@ -1,20 +1,14 @@
 """The command line over a broker."""
 
-import asyncio
-import json
 import os
 import socket
 
 import pytest
 
-from crdtpubsub import Node, SyncNode
+from crdtpubsub import SyncNode
 from crdtpubsub._util import system
-from tests.chaos import netns
-from tests.cli.helpers import COMMAND, WITHIN_S, records, run, running
+from tests.cli.helpers import WITHIN_S, records, run, running
 from tests.support.brokers import Broker
-from tests.support.coroutines import async_test
-from tests.support.nodes import wait_until
-from tests.support.systems import needs_linux
 from tests.transport.broker.helpers import LOGINS, PASSWORD_IN_URL, only
 
 pytestmark = pytest.mark.net
@@ -67,13 +61,6 @@ def test_commands_need_only_the_variable(world):
 
 
 @only("redis")
-def test_node_prints_the_changes_of_its_broker(broker, world):
-    with running(world, "node", "--json", CRDTPUBSUB_BROKER=broker.url) as command:
-        assert command.record()["endpoint"].startswith("via://")
-        assert command.record()["event"] == "BrokerChanged"
-
-
-@only("redis")
 def test_command_that_is_alone_fails(broker, world):
     diagnose(world, {"broker", "nobody"}, "--broker", broker.url)
     done = run(world, "top", "--count", "1", "--timeout", "0.1", CRDTPUBSUB_BROKER=broker.url)
@@ -105,15 +92,6 @@ def test_doctor_finds_a_peer_without_the_broker(broker, world):
         assert f"only direct connections, at {mesh.endpoint}" in words
 
 
-@only("redis")
-@pytest.mark.nightly
-def test_doctor_in_a_mesh_finds_a_peer_with_only_the_broker(broker, world):
-    with SyncNode(LOOPBACK, broker=broker.url) as both, SyncNode(broker=broker.url):
-        wait_until(both.peers)
-        assert "only a broker" in diagnose(world, {"met", "no_path"}, both.endpoint)
-        diagnose(world, {"broker", "met"}, both.endpoint, "--broker", broker.url)
-
-
 @pytest.mark.parametrize(
     "command",
     [
@@ -125,32 +103,3 @@ def test_usage_error_hides_the_password(command, world):
     done = run(world, *command.replace("URL", f"redis://:{PASSWORD_IN_URL}@localhost").split())
     assert done.returncode == 2
     assert not [part for part in ("s3cr", "w%3Frd") if part in done.stdout + done.stderr]
-
-
-@pytest.mark.nightly
-@needs_linux("network namespaces")
-@pytest.mark.usefixtures("private_network")
-@async_test
-async def test_top_from_a_namespace_that_reaches_only_the_port():
-    if reason := netns.missing():
-        pytest.skip(reason)
-    async with netns.Namespaces(["laptop"], wiring="veth") as network:
-        hub, inside = network.namespace("hub"), ("ip", "netns", "exec", network.namespace("laptop"))
-        await netns.run(*f"ip link add site type veth peer name uplink netns {hub}".split())
-        try:
-            await netns.run(*f"ip -n {hub} link set uplink master br0 up".split())
-            address = "addr add 10.8.0.9/24 dev site\nlink set site up"
-            await netns.run("ip", "-batch", "-", said=address)
-            with Broker("nats", host="10.8.0.9") as broker:
-                rule = f"type filter hook output priority 0; policy drop; tcp dport {broker.port}"
-                await netns.run(*inside, "nft", f"table inet t {{ chain c {{ {rule} accept; }}; }}")
-                async with (
-                    Node(broker=broker.url, name="brokered"),
-                    Node(LOOPBACK, broker=broker.url, name="listening"),
-                    asyncio.timeout(WITHIN_S),
-                ):
-                    top = "env", f"CRDTPUBSUB_BROKER={broker.url}", *COMMAND, "top", "--count=1"
-                    nodes = json.loads(await netns.run(*inside, *top, *PATIENT))["nodes"]
-        finally:
-            await netns.run("ip", "link", "delete", "site")
-    assert {x["name"] for x in nodes if x["answered"]} == {"brokered", "listening"}

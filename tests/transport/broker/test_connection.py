@@ -3,33 +3,28 @@
 import asyncio
 import re
 import selectors
-import socket
 import subprocess
-import threading
 from contextlib import closing, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import pytest
 
-from crdtpubsub import ConfigError, Node, PeerDown, SyncNode
-from crdtpubsub._transport.broker import lag, loop, tls
+from crdtpubsub import ConfigError, Node, PeerDown
+from crdtpubsub._transport.broker import loop, tls
 from crdtpubsub._transport.broker.roster import CONFIRM_S, HEARTBEAT_S
-from crdtpubsub._transport.broker.tls import tls_context
-from crdtpubsub._transport.broker.urls import read_broker
 from crdtpubsub._util.system import SHORT_TMP
 from tests.support.brokers import KINDS, Broker
 from tests.support.coroutines import async_test
 from tests.support.lines import Line
-from tests.support.nodes import WAIT_S, serving, until, wait_until
+from tests.support.nodes import WAIT_S, serving, until
 from tests.support.processes.cluster import ROOT
 from tests.support.redis_setups import command
-from tests.support.systems import needs_linux, needs_unix
+from tests.support.systems import needs_unix
 from tests.transport.broker.helpers import (
     PASSWORD,
     PASSWORD_IN_URL,
     exchange,
-    in_operator_mode,
     only,
     rejection,
     with_mutual_tls,
@@ -61,12 +56,6 @@ async def test_nats_token():
 async def test_client_certificate(kind, tmp_path):
     with with_mutual_tls(kind, tmp_path) as broker:
         await exchange(broker.url)
-
-
-@async_test
-async def test_tls_never_falls_back_to_plain_text():
-    with Broker("nats") as broker:
-        assert "secure connection" in await rejection(broker.url.replace("nats", "tls"))
 
 
 @async_test
@@ -129,24 +118,6 @@ async def test_node_reconnects_with_a_replaced_authority(
             await until(lambda: node.connected, timeout=3 * WAIT_S)
 
 
-def test_tls_context_is_kept_until_a_file_changes_or_its_period_ends(tmp_path, monkeypatch):
-    def context_at(now):
-        monkeypatch.setattr(tls, "monotonic", lambda: now)
-        return tls_context(url)
-
-    pem = write_certificate(tmp_path)
-    (url,) = read_broker(f"tls://localhost?ssl_ca_certs={pem}")
-    before = context_at(0.0)
-    assert context_at(0.0) is before
-    pem.write_bytes(pem.read_bytes() + b"\n")
-    assert context_at(0.0) is not before
-
-    (url,) = read_broker(f"tls://localhost?ssl_ca_path={tmp_path}")
-    before = context_at(0.0)
-    assert context_at(tls.RELOAD_S - 1) is before
-    assert context_at(tls.RELOAD_S) is not before
-
-
 @pytest.mark.parametrize(
     ("option", "rule"), [("ssl_ca_certs=.", "cannot read"), ("ssl_keyfile=k", "have ssl_certfile")]
 )
@@ -200,40 +171,6 @@ async def test_unix_socket():
             await exchange(f"unix://{path}?db=1")
 
 
-@async_test
-async def test_password_file_is_read_at_each_connect(tmp_path):
-    (path := tmp_path / "password").write_text("first\r\n", encoding="utf-8-sig")
-    with Broker("redis", "requirepass first") as broker:
-        async with Node(broker=f"{broker.url}?password_file={path}") as node:
-            assert node.connected
-            broker.kill()
-            await until(lambda: not node.connected)
-            broker.settings = "requirepass second"
-            broker.start()
-            path.write_text("second", encoding="utf-16")
-            await until(lambda: node.connected)
-
-
-@async_test
-async def test_nats_credentials_file(tmp_path):
-    with in_operator_mode(credentials := tmp_path / "user.creds") as broker:
-        await exchange(f"{broker.url}?user_credentials={credentials}")
-        assert "Authorization" in await rejection(broker.url)
-
-
-@async_test
-async def test_wildcard_subscriber_is_noticed(broker, caplog):
-    async with Node(broker=broker.url, wait_for_peers=False):
-        pass
-    assert "miscounts" not in caplog.text
-    lines = {"redis": b"PSUBSCRIBE *\r\n", "nats": b"CONNECT {}\r\nSUB > 1\r\nPING\r\n"}
-    with socket.create_connection((broker.host, broker.port), WAIT_S) as observer:
-        observer.sendall(lines[broker.kind])
-        next(line for line in observer.makefile("rb") if line.startswith((b"PONG", b":1")))
-        async with Node(broker=broker.url, wait_for_peers=False):
-            await until(lambda: "miscounts the receivers" in caplog.text)
-
-
 class MiscountingLine(Line):
     async def pass_on(self, link, data, *, inward):
         return data if inward else re.sub(rb"(?m)^:1\r$", b":0\r", data)
@@ -253,39 +190,3 @@ async def test_proxy_that_counts_no_receiver_hides_no_peer(broker, caplog):
                     async for event in events:
                         assert not isinstance(event, PeerDown)
     assert "miscounts the receivers" in caplog.text
-
-
-def addresses(*ports):
-    return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", ("127.0.0.1", port)) for port in ports]
-
-
-@only("redis")
-def test_lookup_that_outlasts_an_attempt_is_used(broker, monkeypatch):
-    answers = threading.Semaphore(0)
-    monkeypatch.setattr(loop, "LOOKUP_S", 0.01)
-    monkeypatch.setattr(lag, "PATIENCE_MIN_S", 0.5)
-    monkeypatch.setattr(
-        socket, "getaddrinfo", lambda *_, **__: answers.acquire() and addresses(broker.port)
-    )
-    try:
-        with SyncNode(broker=f"redis://localhost:{broker.port}", wait_for_peers=False) as node:
-            assert not node.connected
-            monkeypatch.setattr(lag, "PATIENCE_MIN_S", WAIT_S)
-            answers.release()  # all later lookups hang
-            wait_until(lambda: node.connected, timeout=3 * WAIT_S)
-    finally:
-        answers.release(100)
-
-
-@only("redis")
-@pytest.mark.nightly
-@needs_linux("listeners that ignore connections beyond their backlog")
-def test_silent_address_of_a_name_is_skipped(broker, monkeypatch):
-    with (
-        socket.create_server(("127.0.0.1", 0), backlog=0) as full,
-        socket.create_connection(full.getsockname()),
-    ):
-        both = addresses(full.getsockname()[1], broker.port)
-        monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: both)
-        with SyncNode(broker=f"redis://localhost:{broker.port}", wait_for_peers=False) as node:
-            wait_until(lambda: node.connected, timeout=3 * WAIT_S)

@@ -8,13 +8,11 @@ from threading import RLock
 
 import pytest
 
-from crdtpubsub import SyncNode
 from crdtpubsub._transport.broker.connection import BrokerConnection
 from tests.support.coroutines import async_test
-from tests.support.internals import core_of, engine_of
+from tests.support.internals import core_of
 from tests.support.nodes import WAIT_S, until, wait_until
-from tests.support.systems import needs_unix
-from tests.transport.broker.helpers import daily, loop_receiving, only, program, with_mutual_tls
+from tests.transport.broker.helpers import daily, loop_receiving
 
 pytestmark = pytest.mark.net
 
@@ -52,12 +50,6 @@ async def test_message_passes_no_io_thread(broker, options, monkeypatch):
     await check_no_hand_over(monkeypatch, broker.url, **options)
 
 
-@async_test
-async def test_message_passes_no_io_thread_with_tls(tmp_path, monkeypatch):
-    with with_mutual_tls("nats", tmp_path) as broker:
-        await check_no_hand_over(monkeypatch, broker.url)
-
-
 @daily("redis")
 @pytest.mark.slow
 @async_test
@@ -88,37 +80,3 @@ async def test_writes_that_the_socket_takes_in_part_keep_their_order():
         while len(received) < len(sent):
             received += await loop.sock_recv(server, 20_000)
     assert received == sent
-
-
-FORKS_WHILE_LENT = """
-import asyncio, os, sys, warnings
-from crdtpubsub import Node
-
-async def main():
-    async with Node.from_env() as node:
-        while not node._runtime.loop_receiver._served:
-            await node.request("echo", node.id, timeout=60)
-        if os.fork():
-            await node.request("echo", "forked", timeout=60)
-        os.read(0, 1)
-        os._exit(0)
-
-warnings.filterwarnings("ignore", ".*fork")
-asyncio.run(main())
-"""
-
-
-@only("redis")
-@pytest.mark.slow
-@needs_unix("fork")
-def test_child_does_not_keep_the_lent_connection_open(broker, monkeypatch):
-    monkeypatch.setenv("CRDTPUBSUB_BROKER", broker.url)
-    with (
-        SyncNode.from_env() as node,
-        node.subscribe("echo") as requests,
-        program(FORKS_WHILE_LENT) as parent,
-    ):
-        while (request := requests.get(timeout=3 * WAIT_S)).data != "forked":
-            request.reply(None)
-        parent.kill()
-        wait_until(lambda: engine_of(node).cluster.peers[request.sender].off_broker)

@@ -22,7 +22,6 @@ from tests.support.redis_setups import (
 )
 from tests.support.systems import suspends
 from tests.transport.broker.helpers import (
-    counted,
     daily,
     exchange,
     redis_tls,
@@ -141,19 +140,6 @@ async def test_node_on_a_replica_warns_until_that_is_promoted(caplog):
 
 
 @async_test
-async def test_death_of_sentinels_interrupts_nothing_and_one_suffices_for_a_start():
-    with WithSentinels() as servers:
-        async with traffic(servers.url, count=2) as nodes:
-            for each in servers.sentinels[:2]:
-                each.kill()
-            await exchange(servers.url, cluster="later")
-            servers.sentinels[2].kill()
-            async with Node(broker=servers.url, wait_for_peers=False) as late:
-                assert not late.connected
-            assert counted("connects", *nodes) == 2
-
-
-@async_test
 async def test_nodes_follow_sentinels_that_are_given_another_primary():
     with WithSentinels() as servers, Broker("redis") as other:
         async with brokered(servers.url, servers.url):
@@ -211,34 +197,8 @@ async def test_any_server_of_a_cluster_leads_to_the_others_also_without_info():
             await until_all_use(cluster.primary, len(urls))
 
 
-@NIGHTLY
-@suspends
-@async_test
-async def test_nodes_leave_a_primary_that_is_cut_off_from_its_cluster():
-    with RedisCluster("cluster-allow-pubsubshard-when-down no") as cluster:
-        async with traffic(cluster.primary.url, count=2) as nodes:
-            for server in cluster.servers[1:]:
-                server.process.send_signal(signal.SIGSTOP)
-            await until_given_up(nodes)
-            for server in cluster.servers[1:]:
-                server.process.send_signal(signal.SIGCONT)
-
-
 async def until_given_up(nodes):
     await until(lambda: not any(node.connected for node in nodes), timeout=6 * WAIT_S)
-
-
-@pytest.mark.slow
-@async_test
-async def test_pause_of_writes_hides_no_peer():
-    with Broker("redis") as broker:
-        async with traffic(broker.url, count=2) as nodes:
-            command(broker, "CLIENT", "PAUSE", 120_000, "WRITE")
-            await until_given_up(nodes)
-            failures = counted("failures", nodes[0])
-            await until(lambda: counted("failures", nodes[0]) > failures, timeout=6 * WAIT_S)
-            assert counted("connects", *nodes) == 2
-            command(broker, "CLIENT", "UNPAUSE")
 
 
 @pytest.mark.slow

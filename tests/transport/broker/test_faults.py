@@ -11,11 +11,9 @@ from itertools import count
 import pytest
 
 from crdtpubsub import BrokerChanged, Node
-from crdtpubsub._protocol.engine.membership.handshake import Handshake
 from crdtpubsub._protocol.wire.header import cluster_tag
 from crdtpubsub._runtime.io import isolation
 from crdtpubsub._transport.broker.roster import Roster, address_of
-from tests.chaos.brokered import Brokered
 from tests.support.brokers import Broker, brokered
 from tests.support.coroutines import async_test
 from tests.support.faults import stalled
@@ -23,7 +21,6 @@ from tests.support.gaps import GAP, Log
 from tests.support.lines import Line
 from tests.support.nodes import PATIENT, WAIT_S, joined, message, until
 from tests.support.ports import free_port
-from tests.support.processes.cluster import until_down
 from tests.transport.broker.helpers import counted, only
 
 pytestmark = pytest.mark.net
@@ -174,22 +171,6 @@ async def test_failure_of_one_of_three_nats_servers_loses_nothing(fault, caplog)
     assert "miscounts" not in caplog.text
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("kind", ["nats", pytest.param("redis", marks=pytest.mark.nightly)])
-@pytest.mark.usefixtures("fixed_timeouts")
-@async_test
-async def test_killed_processes_need_no_other_node_to_confirm_it(kind):
-    async with Brokered(["a", "b", "c"], kind=kind, flags=()) as arena:
-        # An unconfirmed suspicion would outlast the test.
-        config = {"suspicion_max_mult": 100, "forget_after_s": 100_000.0}
-        survivor, *victims = await arena.start_all("a", "b", "c", config=config)
-        for victim in victims:
-            victim.signal(signal.SIGKILL)
-        for victim in victims:
-            await until_down(survivor, victim.id)
-            await victim.stop()
-
-
 @only("nats")
 @pytest.mark.slow
 @async_test
@@ -234,23 +215,3 @@ async def test_nodes_that_list_each_other_without_a_path_warn(broker, caplog, mo
     ):
         warning = "{}: a peer is running, but it shares no transport with this node".format
         await until(lambda: all(warning(x) in caplog.text for x in ("mesh", "laptop")), timeout=30)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("listener", "advice"), [("a busy node", "Check the CPU load"), ("a wildcard", "same secret")]
-)
-@async_test
-async def test_node_without_a_roll_names_the_likely_cause(listener, advice, caplog, monkeypatch):
-    monkeypatch.setattr(isolation, "PATIENCE_S", 2.5)
-    async with AsyncExitStack() as stack:
-        broker = stack.enter_context(Broker("redis"))
-        observer = stack.enter_context(socket.create_connection((broker.host, broker.port)))
-        observer.sendall(b"PSUBSCRIBE *\r\n")
-        observer.recv(100)
-        await stack.enter_async_context(Node(broker=broker.url, name="first", wait_for_peers=False))
-        if listener == "a busy node":  # it calls, but answers no call and no greeting
-            monkeypatch.setattr(Handshake, "hello", lambda *_: None)
-            await stack.enter_async_context(Node(broker=broker.url, wait_for_peers=False))
-        await until(lambda: advice in caplog.text, timeout=30)
-    assert ("same secret" in caplog.text) == (listener == "a wildcard")

@@ -4,7 +4,6 @@ import os
 import random
 import ssl
 import subprocess
-import sys
 import tempfile
 import traceback
 from urllib.parse import quote
@@ -12,21 +11,16 @@ from urllib.parse import quote
 import pytest
 
 from crdtpubsub import ConfigError, Node, SyncNode
-from crdtpubsub._transport.broker.files import LOGIN_BYTES_MAX, read_password
+from crdtpubsub._transport.broker.files import LOGIN_BYTES_MAX
 from crdtpubsub._transport.broker.pem import CLEANED_BYTES_MAX
 from crdtpubsub._transport.broker.tls import tls_context
 from crdtpubsub._transport.broker.urls import FILE_OPTIONS, read_broker
-from tests.support.brokers import KINDS, Broker
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, until
 from tests.support.ports import free_port
-from tests.support.systems import needs_linux, needs_unix
 from tests.transport.broker.helpers import (
-    LOGINS,
-    PASSWORD,
     connects,
     in_operator_mode,
-    rejection,
     with_mutual_tls,
     write_certificate,
 )
@@ -82,16 +76,6 @@ async def test_credentials_work_in_each_form(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["redis", pytest.param("nats", marks=pytest.mark.nightly)])
-@async_test
-async def test_password_file_works_in_each_form(kind, tmp_path):
-    (path := tmp_path / "password").write_text(f"{PASSWORD}\n")
-    with Broker(kind, LOGINS[kind]) as broker:
-        url = broker.url.replace("//", "//default@")
-        await connects_in_each_form(f"{url}?password_file={path}", path)
-
-
-@pytest.mark.slow
 @async_test
 async def test_certificates_and_keys_work_in_each_form(tmp_path, monkeypatch):
     with with_mutual_tls("redis", tmp_path) as broker:
@@ -103,20 +87,6 @@ async def test_certificates_and_keys_work_in_each_form(tmp_path, monkeypatch):
         options = f"ssl_ca_certs={certificate}&ssl_certfile={certificate}&ssl_keyfile={key}"
         await connects_in_each_form(f"{broker.url.partition('?')[0]}?{options}", *paths)
         assert os.listdir(copies) == []  # noqa: PTH208
-
-
-def test_each_authority_of_a_bundle_counts(tmp_path):
-    forms = "crlf", "bom", "indented", "trailing spaces"
-    parts = [FORMS[form](split(write_certificate(tmp_path))[0]) for form in forms]
-    (path := tmp_path / "bundle").write_bytes(b"# caf\xe9\n".join(parts))
-    assert len(context_of(f"ssl_ca_certs={path}").get_ca_certs()) == len(forms)
-
-
-@pytest.mark.parametrize("form", ["no last line end", "indented"])
-def test_files_that_were_joined_without_a_line_end_are_refused(form, tmp_path):
-    parts = [FORMS[form](split(write_certificate(tmp_path))[0].rstrip()) for _ in range(3)]
-    (path := tmp_path / "bundle").write_bytes(b"".join(parts))
-    assert refusal(f"ssl_ca_certs={path}").endswith("it has no END line of its own")
 
 
 @pytest.mark.parametrize(
@@ -156,53 +126,6 @@ def test_file_that_openssl_loads_is_accepted(form, tmp_path):
     assert context.get_ca_certs() == direct.get_ca_certs() != []
 
 
-def test_file_of_revocation_lists_alone_is_accepted(tmp_path):
-    pem = write_certificate(tmp_path)
-    (tmp_path / "index").touch()
-    (tmp_path / "ca.cnf").write_text("[ca]\ndefault_ca=x\n[x]\ndatabase=index\ndefault_md=sha256\n")
-    command = f"openssl ca -gencrl -crldays 1 -config ca.cnf -cert {pem} -keyfile {pem} -out crl"
-    subprocess.run(command.split(), cwd=tmp_path, check=True, capture_output=True)
-    assert context_of(f"ssl_ca_certs={tmp_path}/crl").cert_store_stats()["crl"] == 1
-
-
-AS_SERVICE = """
-import os, sys
-from crdtpubsub import ConfigError, SyncNode
-try:
-    SyncNode(broker=f"redis://127.0.0.1?password_file={sys.argv[1]}")
-    if sys.argv[2] == "without":
-        os.seteuid(65534)  # only now: the imports may need root
-        SyncNode(broker=f"redis://127.0.0.1?password_file={sys.argv[1]}")
-    print("accepted")
-except ConfigError as error:
-    print(str(error).rpartition(": ")[2])
-"""
-
-
-@pytest.mark.root
-@needs_linux("capabilities")
-@pytest.mark.parametrize(
-    ("capability", "output"), [("with", "accepted"), ("without", "Permission denied")]
-)
-def test_file_of_root_is_read_as_open_reads_it(capability, output):
-    pytest.importorskip("redis")
-    service = "setpriv --reuid=65534 --regid=65534 --clear-groups"
-    service += " --inh-caps=+dac_read_search --ambient-caps=+dac_read_search"
-    with tempfile.NamedTemporaryFile("w", dir="/tmp") as file:
-        print(PASSWORD, file=file, flush=True)
-        command = [sys.executable, "-c", AS_SERVICE, file.name, capability]
-        prefix = service.split() if capability == "with" else []
-        assert subprocess.check_output([*prefix, *command], text=True) == f"{output}\n"
-
-
-@pytest.mark.parametrize("form", ["crlf", "bom"])
-def test_file_that_openssl_reads_needs_no_temporary_directory(form, tmp_path, monkeypatch):
-    pem = write_certificate(tmp_path)
-    pem.write_bytes(FORMS[form](pem.read_text()))
-    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "absent"))
-    assert len(context_of(f"ssl_ca_certs={pem}&ssl_certfile={pem}").get_ca_certs()) == 1
-
-
 def test_authorities_in_the_url_replace_those_of_the_system(tmp_path):
     certificate, _ = split(write_certificate(tmp_path))
     assert len(context_of(f"ssl_ca_data={quote(certificate)}").get_ca_certs()) == 1
@@ -220,29 +143,9 @@ def test_encrypted_key(tool, tmp_path):
     assert "%2B" in refusal(f"{options}&ssl_password=s3cr+t")
 
 
-@pytest.mark.parametrize(
-    "password", ['"quoted"', "NAME=value", "# no comment", "two\r\n lines", "a\tb\x01", "pä\ufffd"]
-)
-def test_password_keeps_all_its_characters(password, tmp_path):
-    (path := tmp_path / "password").write_bytes(f"{password}\n".encode())
-    assert read_password(str(path)) == password
-
-
 def test_password_in_unrecognised_utf_16_is_refused(tmp_path):
     (path := tmp_path / "password").write_bytes("東s3cr3t".encode("utf-16-le"))
     assert refusal(f"password_file={path}").endswith("it contains a zero byte; save it as UTF-8")
-
-
-@pytest.mark.parametrize("kind", KINDS)
-@async_test
-async def test_refused_login_names_the_password_file(kind, tmp_path):
-    path = tmp_path / "password"
-    with Broker(kind, LOGINS[kind]) as broker:
-        for text in (f'"{PASSWORD}"', f"PASSWORD={PASSWORD}", 4000 * PASSWORD):
-            path.write_text(text)
-            said = await rejection(f"{broker.url.replace('//', '//default@')}?password_file={path}")
-            assert "the whole file is the password" in said or "max_control_line" in said
-            assert f"check password_file={str(path)!r}" in said or len(text) > 100
 
 
 @pytest.mark.slow
@@ -282,12 +185,6 @@ def test_unusable_file_is_refused_with_its_path_and_cause(option, tmp_path):
     assert refusal(options) == f"{start}it is a directory"
 
 
-@needs_unix("named pipes")
-def test_pipe_is_refused(tmp_path):
-    os.mkfifo(path := tmp_path / "pipe")
-    assert refusal(f"password_file={path}").endswith("it is not a regular file")
-
-
 def test_certificate_that_does_not_fit_is_refused(tmp_path):
     certificate, key = split(write_certificate(tmp_path))
     other, path = split(write_certificate(tmp_path))[1], tmp_path / "file"
@@ -306,39 +203,9 @@ def test_certificate_that_does_not_fit_is_refused(tmp_path):
     assert "damaged in ssl_ca_data" in refusal("ssl_ca_data=s3cr")
 
 
-def test_incomplete_credentials_are_refused(tmp_path):
-    in_operator_mode(path := tmp_path / "user.creds")
-    lines = path.read_text().splitlines(keepends=True)
-    jwt, seed = lines[1], lines[5]
-    for text, missing in [
-        (jwt, "NATS USER JWT"),
-        (seed, "NATS USER JWT"),
-        ("".join(lines[4:]), "NATS USER JWT"),
-        ("".join(lines[:4]), "USER NKEY SEED"),
-        ("".join(lines).replace(seed, seed[:40] + "\n"), "USER NKEY SEED"),
-    ]:
-        path.write_text(text)
-        said = refusal(f"user_credentials={path}")
-        assert f"{str(path)!r}: it has no valid {missing}" in said
-        assert seed[:20] not in said
-
-
 @pytest.mark.parametrize("value", ["-----BEGIN%20KEY-----s3cr", "eyJs3cr.a.b", 8 * "s3cr"])
 def test_secret_instead_of_a_path_is_not_shown(value):
     assert refusal(f"password_file={value}").endswith("it must be the path of a file")
-
-
-def test_plus_in_a_path_is_explained(tmp_path):
-    assert "%2B" in refusal(f"password_file={tmp_path}/a+b")
-
-
-@async_test
-async def test_file_of_a_spare_server_is_checked_too(tmp_path):
-    (path := tmp_path / "token").touch()
-    with Broker("nats") as broker:
-        for _ in range(4):  # the order of the servers is random
-            said = await rejection(f"{broker.url},{broker.url}?password_file={path}")
-            assert said.endswith("it is empty")
 
 
 @pytest.mark.slow

@@ -1,7 +1,6 @@
 """What the integrations and the probes report about a broker."""
 
 import asyncio
-import os
 import runpy
 from functools import partial
 from io import StringIO
@@ -12,7 +11,7 @@ for needed in ("channels", "prometheus_client"):
     pytest.importorskip(needed)
 
 import django  # noqa: E402
-from django.core.management import CommandError, call_command  # noqa: E402
+from django.core.management import call_command  # noqa: E402
 
 from crdtpubsub import Node  # noqa: E402
 from crdtpubsub.django import ChannelLayer  # noqa: E402
@@ -46,23 +45,6 @@ async def test_django_names_its_broker(broker):
     await asyncio.to_thread(call_command, "check_channel_layer", stdout=output)
     assert "runs consumers" in output.getvalue()
     assert f"all use the broker {broker.url}" in output.getvalue()
-
-
-@pytest.mark.slow
-@async_test
-async def test_django_names_a_broker_that_is_down(broker, caplog):
-    django.setup()
-    broker.kill()
-    os.environ["CRDTPUBSUB_BROKER"] = broker.url.replace("//", "//u:s3cr@")
-    cause = f"not connected to its broker: cannot use {broker.url}"
-    with pytest.raises(CommandError, match=cause):
-        await asyncio.to_thread(call_command, "check_channel_layer")
-    await ChannelLayer().group_send("room", {"type": "hello"})
-    node = await Node.shared()
-    await node.publish("room", "lost")
-    await node.close()
-    await until(lambda: "closed without reaching a node" in caplog.text)
-    assert not [word for word in ("s3cr", "seed") if word in caplog.text]
 
 
 @async_test

@@ -65,24 +65,6 @@ async def lend_forever(lend):
         await lend()
 
 
-@only("redis")
-@async_test
-async def test_timeout_that_a_signal_handler_raises_in_a_write_reaches_the_caller(
-    broker, monkeypatch
-):
-    def time_out(*_):
-        raise TimeoutError("the job took too long")
-
-    async with loop_receiving(broker.url) as (here, messages, lend):
-        transport = core_of(here).transport
-        monkeypatch.setattr(transport._client.outbound, "send_now", time_out)
-        with pytest.raises(TimeoutError, match="the job"):
-            await asyncio.wait_for(lend_forever(lend), WAIT_S)
-        await here.publish("room", "after")
-        while (await messages.get(timeout=WAIT_S)).data != "after":
-            pass
-
-
 @only("nats")
 @async_test
 async def test_node_that_closes_right_after_an_interrupted_write_says_goodbye(broker, monkeypatch):

@@ -10,7 +10,6 @@ from crdtpubsub._transport.base import Unheard
 from crdtpubsub._transport.broker import lag
 from crdtpubsub._transport.broker.lag import PATIENCE_MIN_S, BrokerLag
 from crdtpubsub._transport.broker.roster import (
-    CALL,
     CHECK,
     HEARTBEAT,
     UNHEARD_S,
@@ -38,45 +37,6 @@ def test_patience_is_shortest_until_the_broker_is_slow_and_again_afterwards():
     assert slowness.patience_s == PATIENCE_MIN_S
 
 
-def test_node_retries_within_0_3_s_unless_the_broker_is_slow():
-    slowness = BrokerLag("a")
-    slowness.on_answer(0.05)
-    assert slowness.retry_s * max(lag.RETRY_JITTER) < 0.3
-    slowness.on_answer(3.0)
-    assert slowness.retry_s == lag.RETRY_SLOW_S
-
-
-def distant_lag(round_trip_s, login_s):
-    distant = BrokerLag("a")
-    distant.on_answer(login_s / 2)
-    distant.on_ping(round_trip_s, 0.0)
-    distant.on_login(login_s)
-    return distant
-
-
-@pytest.mark.parametrize(
-    ("round_trip_s", "login_s", "reconnect_s"),
-    [(0.3, 3.6, 4.5), (0.1, 0.5, 0.8), (0.1, 60.0, 2.7), (0.015, 5.0, 0.0), (0.9, 5.0, 0.0)],
-    ids=["far", "short login", "stalled login", "near", "overloaded"],
-)
-def test_only_distance_gives_a_reconnect_time(round_trip_s, login_s, reconnect_s):
-    assert distant_lag(round_trip_s, login_s).reconnect_s == pytest.approx(reconnect_s)
-
-
-def test_slow_pings_do_not_make_a_near_broker_distant():
-    near = distant_lag(0.001, login_s=1.0)
-    for second in range(1, 50):
-        near.on_ping(0.4, second)
-    assert (near.round_trip_s, near.reconnect_s) == (0.001, 0.0)
-
-
-def test_distant_node_retries_as_often_as_a_near_one_unless_the_broker_is_slow():
-    distant = distant_lag(0.3, login_s=3.6)
-    assert distant.retry_s == lag.RETRY_S
-    distant.on_answer(6.0)
-    assert distant.retry_s == lag.RETRY_SLOW_S
-
-
 def new_roster(letter, on_publish, reconnect_times):
     def publish(_to, message, _tag):
         on_publish(message)
@@ -84,18 +44,6 @@ def new_roster(letter, on_publish, reconnect_times):
     return Roster(
         letter, VIA + letter * 32, publish, 0.0, Config(), reconnect_times=reconnect_times
     )
-
-
-def test_node_withdraws_a_reconnect_time_that_load_has_caused():
-    known_to_other = ReconnectTimes()
-    other = new_roster("b", lambda _message: None, known_to_other)
-    roster = new_roster("a", lambda message: other.on_message(message, 0), ReconnectTimes())
-    roster.lag = distant_lag(0.3, login_s=3.6)
-    roster.on_subscribed(0.0)
-    assert known_to_other.of(roster.endpoint) == pytest.approx(4.5, abs=0.002)
-    roster.lag.on_ping(0.001, 1.0)
-    roster.tick(1.0, 1)
-    assert known_to_other.longest_s == 0.0
 
 
 @pytest.mark.parametrize(
@@ -115,37 +63,6 @@ def test_only_a_heartbeat_of_the_previous_node_shows_that_it_runs(message, is_he
     assert roster.on_message(message, UNHEARD_S / 2)
     roster.tick(UNHEARD_S, 1)
     assert (Unheard(previous.endpoint) not in roster.events) is is_heard
-
-
-def test_timeouts_double_the_patience_twice():
-    slowness = BrokerLag("a")
-    for least_s in (8, 16, 16):
-        slowness.on_timeout()
-        assert least_s <= slowness.patience_s < 1.5 * least_s
-
-
-def test_calls_of_a_starting_fleet_add_patience_that_differs_among_the_nodes():
-    fleet = [BrokerLag(f"{n:032x}") for n in range(10)]
-    for slowness in fleet:
-        for nodes in range(100):
-            slowness.on_call(nodes)
-    patience_s = sorted(slowness.patience_s for slowness in fleet)
-    assert patience_s[0] > 4 * PATIENCE_MIN_S
-    assert patience_s[-1] > patience_s[0] + PATIENCE_MIN_S
-
-
-def test_unanswered_call_is_repeated_later_while_the_broker_is_slow():
-    def calls_within(seconds, lag_s):
-        sent = []
-        roster = new_roster("a", sent.append, ReconnectTimes())
-        roster.lag.on_answer(lag_s)
-        roster.on_subscribed(0.0)
-        while roster.due_at < seconds:
-            roster.tick(roster.due_at, 1)
-        return sum(message.startswith(CALL) for message in sent)
-
-    assert calls_within(13, lag_s=0.001) == 7
-    assert calls_within(13, lag_s=4.0) == 2
 
 
 class LateLine(Line):

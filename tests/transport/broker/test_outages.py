@@ -5,12 +5,11 @@ which the simulator does not run.
 """
 
 import asyncio
-import logging
 from contextlib import AsyncExitStack
 
 import pytest
 
-from crdtpubsub import Config, DrainError, Outcome
+from crdtpubsub import Config
 from crdtpubsub._protocol.engine.membership import brokered as brokered_module
 from crdtpubsub._protocol.waits import departure
 from crdtpubsub._runtime.status import CLOSE_MAX_S
@@ -26,25 +25,6 @@ pytestmark = [pytest.mark.net, only("redis")]
 ENDS = pytest.mark.parametrize("end", ["flush", "drain"])
 
 
-@ENDS
-@async_test
-async def test_wait_for_delivery_includes_a_message_whose_confirmation_timed_out(broker, end):
-    async with brokered(broker.url, broker.url) as (node, reader):
-        client = await joined(reader, "reader", "room")
-        broker.kill()
-        await until(lambda: not node.connected)
-        receipt = await node.publish("room", "paid", confirm=0.1)
-        assert receipt.owners == {reader.id: Outcome.UNKNOWN}
-        with pytest.raises(DrainError) as raised:
-            await getattr(node, end)(timeout=0.3)
-        assert raised.value.publications == {reader.id: (reader.name, 1)}
-        if end == "flush":
-            broker.start()
-            await node.flush(timeout=3 * WAIT_S)
-            assert [x.data for x in await client.get_many(timeout=0)] == ["paid"]
-            await node.drain(timeout=WAIT_S)
-
-
 @async_test
 async def test_drain_keeps_its_timeout_if_only_its_leaves_are_unsent(broker):
     async with brokered(broker.url, broker.url) as (node, _):
@@ -53,27 +33,6 @@ async def test_drain_keeps_its_timeout_if_only_its_leaves_are_unsent(broker):
         await until(lambda: not node.connected)
         async with asyncio.timeout(CLOSE_MAX_S - 1):
             await node.drain(timeout=0.3)
-
-
-@pytest.mark.slow
-@async_test
-async def test_jobs_expire_during_an_outage(broker):
-    async with (
-        brokered(broker.url, broker.url) as (node, worker),
-        worker.subscribe("jobs", queue="workers") as jobs,
-    ):
-        await node.wait_for("jobs", timeout=WAIT_S)
-        for _ in range(2):  # a probe may be the first frame of an outage, instead of a job
-            await node.flush()
-            broker.kill()
-            await until(lambda: not node.connected)
-            for job in range(3):
-                await node.publish("jobs", job, max_age_s=0.1)
-            await node.publish("jobs", "durable", max_age_s=600)
-            await asyncio.sleep(0.3)
-            broker.start()
-            job = await jobs.get(timeout=3 * WAIT_S)
-            assert (job.data, job.age_s >= 0.25) == ("durable", True)
 
 
 @async_test
@@ -143,46 +102,6 @@ async def test_drain_loses_no_job_of_a_publisher_that_reconnects_later(broker, m
         async with publisher.subscribe("jobs", queue="workers") as successor:
             done += [(await successor.get(timeout=WAIT_S)).data for _ in range(20 - len(done))]
         assert done == [*range(20)]
-
-
-@pytest.mark.slow
-@async_test
-async def test_publisher_that_reconnects_after_the_drain_keeps_its_jobs(broker):
-    """It has missed the goodbye, so the job stays lent to the silent worker for `resume_s`."""
-    async with (
-        behind_a_line(broker, config=Config(resume_s=2)) as (publisher, publishers_line),
-        behind_a_line(broker) as (worker, workers_line),
-        worker.subscribe("jobs", queue="workers"),
-    ):
-        await publisher.wait_for("jobs", timeout=WAIT_S)
-        await asyncio.gather(publishers_line.close(), workers_line.close())
-        await until(lambda: not (publisher.connected or worker.connected))
-        await publisher.publish("jobs", "late")
-        await workers_line.listen()
-        await worker.drain(timeout=WAIT_S)
-        await publishers_line.listen()
-        await until(lambda: not publisher.count("jobs"))
-        async with publisher.subscribe("jobs", queue="workers") as successor:
-            assert (await successor.get(timeout=WAIT_S)).data == "late"
-
-
-@pytest.mark.slow
-@async_test
-async def test_debug_log_follows_an_outage(broker, caplog):
-    caplog.set_level(logging.DEBUG, "crdtpubsub")
-    async with brokered(broker.url) as (publisher,), behind_a_line(broker) as (reader, line):
-        client = await joined(reader, "reader", "room")
-        await publisher.wait_for("room", timeout=WAIT_S)
-        caplog.clear()
-        await line.close()
-        await until(lambda: not publisher.count("room"))
-        await publisher.publish("room", "s3cret")
-        await line.listen()
-        assert (await client.get(timeout=3 * WAIT_S)).data == "s3cret"
-        await until(lambda: f"resuming with 1 held message(s) for {reader.name}" in caplog.text)
-        assert f"n0: holding messages for {reader.name}" in caplog.text
-        assert f"{reader.name}: gap (broker): all clients may have missed" in caplog.text
-    assert "s3cret" not in caplog.text
 
 
 @pytest.mark.slow

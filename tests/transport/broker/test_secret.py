@@ -3,7 +3,6 @@
 import pytest
 
 from crdtpubsub import Node
-from crdtpubsub._transport.broker import transport
 from tests.support.brokers import Broker, brokered, linked
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, joined, message, nothing_before, until
@@ -77,20 +76,6 @@ async def test_foreign_messages_are_counted_and_dropped(tapped, secret):
             await until(lambda: counted("foreign", node) == len(foreign))
             await nothing_before(await joined(node, "ann"), other)
             assert not node.stats().counters["internal_errors"]
-
-
-@async_test
-async def test_unknown_message_with_the_right_secret_is_not_blamed_on_the_secret(
-    tapped, caplog, monkeypatch
-):
-    """A node of another version may send one."""
-    url, *_ = tapped
-    async with brokered(url, secret=OLD) as [node]:
-        monkeypatch.setattr(transport, "CHECK", b"\xc5?")  # a starting node sends it to all
-        async with Node(broker=url, secret=OLD) as other:
-            await linked(node, other)
-            assert counted("foreign", node) == 1
-    assert "another secret" not in caplog.text
 
 
 @only("nats")

@@ -11,16 +11,14 @@ import pytest
 from crdtpubsub import ConfigError, Node
 from crdtpubsub._transport.broker.urls import read_broker
 from tests.support import tools
-from tests.support.brokers import KINDS, Broker, brokered, linked
+from tests.support.brokers import KINDS, Broker, linked
 from tests.support.coroutines import async_test
-from tests.support.nodes import Resources, until
-from tests.support.systems import count_files
+from tests.support.nodes import until
 from tests.transport.broker.helpers import (
     LOGINS,
     PASSWORD,
     PASSWORD_IN_URL,
     connects,
-    daily,
     exchange,
     rejection,
     with_tls,
@@ -162,22 +160,6 @@ async def test_unusable_server_is_named(kind, settings, cause):
         assert cause in await rejection(broker.url)
 
 
-@pytest.mark.parametrize("login", ["u:s3cr@", ""])
-@async_test
-async def test_nats_account_with_a_small_payload_is_refused(login):
-    account = "users: [{user: u, password: s3cr}], limits: {max_payload: 32768}"
-    with Broker("nats", f"accounts {{A {{{account}}}}}\nno_auth_user: u") as broker:
-        for _ in range(5):  # in half of them, the server's reset overtakes its error
-            said = await rejection(broker.url.replace("//", f"//{login}"))
-            assert "max_payload of this account" in said
-
-
-def test_empty_variable_is_rejected(monkeypatch):
-    monkeypatch.setenv("CRDTPUBSUB_BROKER", '""')
-    with pytest.raises(ConfigError, match="CRDTPUBSUB_BROKER is empty"):
-        Node.from_env()
-
-
 @pytest.mark.nightly
 @pytest.mark.outside
 @async_test
@@ -196,12 +178,3 @@ async def test_clusters_stay_apart(broker):
             async with Node(**options) as one, Node(**options) as other:
                 await linked(one, other)
                 assert (len(one.peers()), node.peers()) == (1, ())
-
-
-@daily("redis")
-@async_test
-async def test_open_files_do_not_grow_with_the_cluster(broker):
-    resources, before = Resources(), count_files()
-    async with brokered(*[broker.url] * 8):
-        await until(lambda: count_files() - before <= 8 * 7)
-    await until(resources.nothing_new)

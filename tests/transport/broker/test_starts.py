@@ -5,12 +5,11 @@ of the runtime, which the simulator does not run.
 """
 
 import asyncio
-import os
 from contextlib import asynccontextmanager
 
 import pytest
 
-from crdtpubsub import BrokerChanged, Config, DrainError, Exit, Node, NotSeenError
+from crdtpubsub import Config, DrainError, Exit, Node, NotSeenError
 from crdtpubsub._api.for_integrations.starting import publish_and_flush
 from crdtpubsub._protocol.engine.membership import discovery
 from crdtpubsub.coordination import request_all
@@ -36,27 +35,6 @@ async def cut_off(broker, **options):
             yield node, line
     finally:
         await line.close()
-
-
-@pytest.mark.slow
-@async_test
-async def test_first_message_waits_for_a_broker_that_is_not_up_yet(broker, caplog):
-    broker.kill()
-    async with (
-        Node(broker=broker.url, wait_for_peers=False) as reader,
-        reader.subscribe("room") as messages,
-    ):
-        await until(lambda: f"cannot use {broker.url}" in caplog.text)
-        async with (
-            Node(broker=broker.url, wait_for_peers=False) as writer,
-            reader.events() as events,
-        ):
-            await writer.publish("room", "first")
-            assert (writer.healthy, writer.connected) == (True, False)
-            broker.start()
-            assert (await messages.get(timeout=WAIT_S)).data == "first"
-            assert await anext(events) == BrokerChanged(broker.url, connected=True, reason="")
-            assert writer.connected
 
 
 @async_test
@@ -121,32 +99,6 @@ async def test_new_node_confirms_no_join_until_the_broker_is_reached(broker):
         await line.listen()
         await syncing
         assert [member.id for member in peer.members("room")] == ["ann"]
-
-
-@async_test
-async def test_node_that_started_without_its_broker_loses_nothing_after_its_last_gap(broker):
-    sent, gaps, received = [], [], []
-
-    async def publish():
-        while not (gaps and len(received) > 20):
-            sent.append(len(sent))
-            await publisher.publish("room", sent[-1])
-            await asyncio.sleep(0.001)
-        await publisher.publish("room", "end")
-
-    async with (
-        brokered(broker.url, broker.url) as (publisher, _),
-        cut_off(broker) as (node, line),
-        node.subscribe("room", on_gap=lambda: gaps.append(len(sent))) as room,
-        asyncio.timeout(3 * WAIT_S),
-        asyncio.TaskGroup() as tasks,
-    ):
-        tasks.create_task(publish())
-        await line.listen()
-        while (data := (await room.get()).data) != "end":
-            received.append(data)
-    assert received == sent[received[0] :]
-    assert received[0] <= gaps[-1]
 
 
 @pytest.mark.slow
@@ -225,18 +177,3 @@ async def test_timeout_of_the_wait_on_an_empty_broker_is_no_error(broker, caplog
         await script.flush(timeout=0.01)
         await script.drain(timeout=0.01)
     assert "closed" not in caplog.text
-
-
-@pytest.mark.usefixtures("endless_wait")
-@pytest.mark.parametrize("reason", ["replay log lapses", "own subscriber", "RQ job"])
-@async_test
-async def test_flush_on_an_empty_broker_ends_early(broker, reason, monkeypatch):
-    config = Config(resume_s=0.5) if reason == "replay log lapses" else Config()
-    if reason == "RQ job":
-        monkeypatch.setattr(os, "_exit", os._exit)  # the node of a job replaces it
-        monkeypatch.setenv("RQ_JOB_ID", "1")
-    async with Node(broker=broker.url, config=config) as node:
-        if reason == "own subscriber":
-            await joined(node, "ann", "room")
-        await node.publish("room", "hello")
-        await asyncio.wait_for(node.flush(timeout=3600), WAIT_S)

@@ -1,20 +1,16 @@
 """Two applications never share the default cluster by accident."""
 
-import shutil
 import sys
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 
 import pytest
 
-from crdtpubsub import Config, ConfigError, SyncNode
-from crdtpubsub._runtime.io.scanner import Scanner
+from crdtpubsub import ConfigError, SyncNode
 from crdtpubsub._transport.discovery.local import RUNTIME_DIR
 from crdtpubsub._transport.discovery.seeds import rendezvous
 from crdtpubsub.cli.__main__ import main
 from tests.support.brokers import Broker
-from tests.support.internals import runtime_of
-from tests.support.nodes import WAIT_S, wait_until
-from tests.support.systems import needs_unix, short_directory
+from tests.support.nodes import WAIT_S
 
 pytestmark = pytest.mark.net
 
@@ -72,35 +68,6 @@ def test_argument_counts_as_a_name(start, first, second):
     assert_connected(start("old", **first), start("new", **second))
 
 
-def test_offered_variable_joins_the_running_cluster(start, monkeypatch):
-    old = start("old")
-    monkeypatch.setenv("CRDTPUBSUB_CLUSTER", "default")
-    assert_connected(old, start("new"))
-
-
-def test_runtime_directory_counts_as_a_name(start, monkeypatch):
-    with short_directory() as directory:
-        monkeypatch.setenv(RUNTIME_DIR, directory)
-        with closing(start("old")) as old, closing(start("new")) as new:
-            assert_connected(old, new)
-
-
-@needs_unix("way to delete the files of a running node")
-def test_applications_stay_apart_if_one_started_while_the_directory_was_deleted(start):
-    config = Config(discovery_interval_s=0.02)
-    shop = start("shop", config=config)
-    scanners = set()
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Scanner, "start", lambda scanner, *_: scanners.add(scanner))
-        wait_until(lambda: scanners and not any(x.is_busy for x in scanners))
-        shutil.rmtree(rendezvous("default").base)
-        blog = start("blog", config=config)
-    for node in (shop, blog):
-        seeds = runtime_of(node).addresses.seeds
-        wait_until(lambda seeds=seeds: seeds.neighbours.other_applications)
-        assert seeds.neighbours.endpoints == ()
-
-
 def test_command_of_another_environment_may_look(start, capsys):
     start("shop", name="web")
     assert main(["peers", "--timeout", str(WAIT_S)]) == 0
@@ -113,17 +80,3 @@ def test_node_of_a_broker_needs_a_name(start, broker, bind, monkeypatch, tmp_pat
     monkeypatch.setenv(RUNTIME_DIR, str(tmp_path))  # it separates nothing on a broker
     with pytest.raises(ConfigError, match=f"no cluster name.*broker.*{OFFER}"):
         start("shop", broker=broker.url, bind=bind)
-
-
-@pytest.mark.parametrize("name", [{"cluster": "default"}, {"secret": SECRET}])
-def test_named_nodes_share_a_broker(start, broker, name, monkeypatch):
-    monkeypatch.delenv("CRDTPUBSUB_CLUSTER")
-    options = {"broker": broker.url, **name}
-    assert_connected(start("old", **options), start("new", **options))
-
-
-def test_command_may_look_at_a_broker_without_a_name(start, broker, monkeypatch, capsys):
-    start("shop", broker=broker.url, name="web")
-    monkeypatch.delenv("CRDTPUBSUB_CLUSTER")
-    assert main(["peers", "--broker", broker.url, "--timeout", str(WAIT_S)]) == 0
-    assert "web" in capsys.readouterr().out

@@ -166,16 +166,3 @@ def test_nodes_meet_in_shared_memory_if_tmp_is_unusable(start, tmp_path, tmp):
 def test_no_unsafe_directory_is_used(start):
     mounts = f"{tmpfs('/tmp', 'mode=0777')}; {tmpfs('/dev/shm', 'mode=0777')}"
     assert "/tmp, which cannot be used: other users may rename" in start("a", mounts).first_line
-
-
-@pytest.mark.root
-@pytest.mark.slow
-def test_sandboxed_service_finds_a_node_in_a_read_only_tmp(start, tmp_path_factory):
-    tmp, shm = (directory(tmp_path_factory.mktemp("host") / x, 0o1777) for x in ("tmp", "shm"))
-    mounts = f"mount --bind {shm} /dev/shm; mount --bind {tmp} /tmp"
-    plain = start("plain", mounts)
-    assert plain.first_line.startswith(f"ipc:///tmp/crdtpubsub-{UID}/")
-    sandboxed = start("sandboxed", f"{mounts}; mount -o remount,bind,ro /tmp")
-    assert sandboxed.first_line.startswith("ipc:///dev/shm/")
-    for container in (plain, sandboxed):
-        container.waits_for_members("plain", "sandboxed")

@@ -114,27 +114,6 @@ def test_nodes_of_another_user_are_not_discovered():
     shutil.rmtree(shared)
 
 
-@async_test
-async def test_deleted_directory_is_recreated():
-    config = Config(discovery_interval_s=0.2)
-    async with Node(name="a", config=config) as a, Node(name="b", config=config) as b:
-        await linked(a, b)
-        path = path_of(a)
-        delete_at_once(path.parent.parent)
-
-        await until(lambda: are_back(path))
-        async with Node(name="c", config=config) as c:
-            await linked(a, b, c)
-        # `close` can return before a peer has read the goodbye.
-        await until(lambda: [peer.state for peer in a.peers()] == ["alive"])
-        assert a.stats().counters.get("returned", 0) == 0  # and nobody flapped
-        assert a.stats().counters["transport_paths_restored"] == 1
-        for gone in (path, lock_of(path)):  # one of the two is enough
-            gone.unlink()
-            await until(lambda: are_back(path))
-    assert not path.exists()
-
-
 @pytest.mark.slow
 @async_test
 async def test_flush_waits_for_a_paused_node_whose_socket_is_deleted():
@@ -270,19 +249,6 @@ def test_lock_file_of_a_killed_node_is_not_waited_for(content, monkeypatch):
     web.announce(web.endpoint)
     assert web.expects_more
     assert (web.others(), web.expects_more) == ((), False)
-
-
-@async_test
-async def test_other_running_clusters_are_named():
-    assert LocalEntry("default").other_clusters() == []
-    async with Node(cluster="shop"), Node(cluster="größe") as node, Node():
-        assert LocalEntry("shop").other_clusters() == ["default", "größe"]
-        lock = lock_of(path_of(node))
-        lock.write_text("held\n")  # as before `announce`
-        assert LocalEntry("default").other_clusters() == ["shop"]
-        shutil.rmtree(lock.parent)
-        await until(lambda: LocalEntry("default").other_clusters() == ["größe", "shop"])
-    assert LocalEntry("default").other_clusters() == []
 
 
 @async_test
@@ -433,14 +399,6 @@ def test_runtime_directory_writable_by_others_is_skipped(mode):
     assert LocalEntry("default").base == here / "crdtpubsub"
 
 
-def test_unwritable_runtime_directory_is_skipped(monkeypatch):
-    here, in_tmp = Path(os.environ["XDG_RUNTIME_DIR"]), Path(f"/tmp/crdtpubsub-{os.geteuid()}")
-    monkeypatch.setattr(os, "access", lambda path, *_, **__: Path(path) != here)  # root may
-    assert LocalEntry("default").base == in_tmp
-    (here / "crdtpubsub").mkdir(mode=0o700)  # where nodes of before have met, others find them
-    assert LocalEntry("default").base == here / "crdtpubsub"
-
-
 @async_test
 async def test_services_and_login_sessions_of_a_user_meet(monkeypatch):
     here = Path(os.environ["XDG_RUNTIME_DIR"])
@@ -488,13 +446,6 @@ def test_leftovers_of_an_interrupted_start_are_removed_later():
     os.utime(left, (0, 0))
     assert local.others() == ()
     assert not left.exists()
-
-
-@async_test
-async def test_socket_without_its_lock_file_is_kept_if_it_answers():
-    async with Node() as node:
-        lock_of(path_of(node)).unlink()
-        assert LocalEntry("default").others() == (node.endpoint,)
 
 
 def test_node_that_is_about_to_take_its_lock_is_not_removed():

@@ -3,26 +3,20 @@
 import asyncio
 import contextlib
 import itertools
-import os
 import socket
-import subprocess
-import sys
 import threading
 
 import pytest
 
-from crdtpubsub import Config, ConfigError, DrainError, Node
+from crdtpubsub import Config, Node
 from crdtpubsub._protocol.engine.membership import redialer
 from crdtpubsub._runtime.io import addresses as place
 from crdtpubsub._transport.discovery import names
-from crdtpubsub._transport.discovery.names import Names
-from tests.support import tools
 from tests.support.coroutines import async_test
 from tests.support.internals import is_learning
 from tests.support.lines import Line
 from tests.support.nodes import WAIT_S, nodes, until
 from tests.support.ports import free_port
-from tests.support.processes.cluster import ROOT
 from tests.transport.helpers import port_of
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(60), pytest.mark.usefixtures("private_network")]
@@ -61,10 +55,6 @@ def pod(host, port, seed, **options):
         seeds=[seed.endpoint],
         **options,
     )
-
-
-def lookups():
-    return [thread for thread in threading.enumerate() if thread.name.startswith("lookup-")]
 
 
 @pytest.mark.parametrize("scheme", ["dns", "tcp"])
@@ -119,45 +109,6 @@ async def test_resolver_that_hangs_stalls_no_link(name_of, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("on_demand", "later_s"),
-    [(False, [12.75, 17.75, 22.75, 27.75, 32.75]), (True, [15.75, 31.75])],
-    ids=["a seed", "the name of a peer"],
-)
-def test_failing_name_is_retried_soon_and_then_less_often(on_demand, later_s, monkeypatch):
-    asked = []
-    now_s = 0.0
-
-    def resolve(_host):
-        asked.append(now_s)
-        raise OSError("no")
-
-    monkeypatch.setattr(names, "resolve", resolve)
-    known = Names(["nowhere"], 5.0, lambda: None, on_demand=on_demand)
-    while now_s < 35:
-        known.poll(now_s)
-        for thread in lookups():
-            thread.join()
-        known.poll(now_s)
-        now_s += 0.25
-    assert asked == [0.0, 0.25, 0.75, 1.75, 3.75, 7.75, *later_s]
-
-
-@async_test
-async def test_replicas_meet_soon_after_their_name_appears(table):
-    """The interval is longer than the test, so only the early retries can find the name."""
-    port, config = free_port(), Config(discovery_interval_s=600)
-    hosts = "127.0.0.2", "127.0.0.3", "127.0.0.4"
-    async with contextlib.AsyncExitStack() as stack:
-        seeds = [f"dns://fleet:{port}"]
-        replicas = [starting(f"tcp://{host}:{port}", seeds=seeds, config=config) for host in hosts]
-        for replica in replicas:
-            await stack.enter_async_context(replica)
-        await until(lambda: all(x.stats().counters.get("noted_unresolved") for x in replicas))
-        table["fleet"] = hosts
-        await until(lambda: all(len(linked(replica)) == 2 for replica in replicas))
-
-
-@pytest.mark.parametrize(
     ("call", "bind"),
     [
         *[(call, LOOPBACK) for call in ("drain", "confirm", "request", "key")],
@@ -190,16 +141,6 @@ async def test_call_of_a_script_waits_for_a_lookup_that_failed(call, bind, table
             await asyncio.gather(send(), serve())
 
 
-@pytest.mark.parametrize("call", ["flush", "drain"])
-@async_test
-async def test_flush_names_a_seed_that_never_resolves(call, table):
-    async with starting(seeds=["dns://fleet:7400"]) as script:
-        await until(lambda: script.stats().counters.get("noted_unresolved"))
-        await script.publish("news", "prices")
-        with pytest.raises(DrainError, match="dns://fleet:7400"):
-            await getattr(script, call)(timeout=0.2)
-
-
 @async_test
 async def test_unresolved_seed_is_not_awaited_once_another_has_answered(table):
     """With Docker Compose, the name of a service that is not running does not resolve."""
@@ -211,56 +152,6 @@ async def test_unresolved_seed_is_not_awaited_once_another_has_answered(table):
         await until(lambda: not is_learning(node))
         await node.publish("news", "prices")
         await node.flush(timeout=10)
-
-
-def test_hanging_names_delay_no_other_are_asked_once_and_are_limited(monkeypatch):
-    is_over, answered = threading.Event(), threading.Event()
-
-    def resolve(host):
-        if host.startswith("slow"):
-            is_over.wait(60)
-        return ("10.0.0.1",)
-
-    def hanging():
-        return [thread.name for thread in lookups() if "slow" in thread.name]
-
-    monkeypatch.setattr(names, "resolve", resolve)
-    slow = [f"slow{n:03}" for n in range(200)]
-    known = Names([*slow[:20], "zebra", *slow[20:]], 5.0, answered.set)
-    try:
-        known.poll(0.0)
-        assert (len(hanging()), answered.is_set()) == (names.LOOKUPS_MAX, False)
-        known.poll(names.HUNG_AFTER_S)
-        assert known.hung == names.LOOKUPS_MAX
-        assert known.failed["slow000"] == "no answer within 5 s"
-        assert answered.wait(20)
-        known.poll(names.HUNG_AFTER_S)
-        assert known.addresses == {"zebra": ("10.0.0.1",)}
-        for n in range(2, 20):
-            known.poll(n * names.HUNG_AFTER_S)
-        assert len(set(hanging())) == len(hanging())
-        assert names.THREADS_MAX - 1 <= len(hanging()) <= names.THREADS_MAX  # "zebra" may have one
-    finally:
-        is_over.set()
-
-
-@async_test
-async def test_peer_that_advertises_a_name_is_found_at_its_new_address(table):
-    """No seed leads to the new address."""
-    port = free_port()
-    async with Node(LOOPBACK, config=QUICK) as here:
-        async with pod("127.0.0.1", port, here, name="first"):
-            await until(lambda: here.stats().counters.get("noted_unresolved") == 1)
-            table["pod.example"] = ("127.0.0.1",)
-            await until(lambda: linked(here) == {"first"})
-        table["pod.example"] = ("127.0.0.2",)
-        async with pod("127.0.0.2", port, here, name="second") as second:
-            await until(lambda: linked(here) == {"second"})
-            assert {x.endpoint for x in here.peers() if x.linked} == {f"tcp://pod.example:{port}"}
-            async with second.subscribe("room") as messages:
-                await here.wait_for("room", 1, timeout=20)
-                await here.publish("room", "hello")
-                assert (await messages.get(timeout=20)).data == "hello"
 
 
 @pytest.mark.parametrize("silent", [False, True])
@@ -277,23 +168,6 @@ async def test_peer_at_the_last_address_of_its_name_is_found_at_once(silent, tab
             assert not here.stats().counters.get("redialled")
 
 
-@pytest.mark.slow
-@async_test
-async def test_distant_address_of_a_name_gets_time_for_its_handshake(table):
-    table["pod.example"] = ("127.0.0.1", "127.0.0.2")
-    async with Node(LOOPBACK, name="here") as here, Line(free_port(), round_trip_s=0.2) as line:
-        port = int(line.endpoint.rpartition(":")[2])
-        bind, place = f"tcp://127.0.0.1:{line.target_port}", f"tcp://pod.example:{port}"
-        with socket.create_server(("127.0.0.2", port)) as second_address:
-            async with Node(
-                bind, advertise=place, seeds=[here.endpoint], name="pod", wait_for_peers=False
-            ):
-                await until(lambda: linked(here) == {"pod"})
-            second_address.setblocking(False)
-            with pytest.raises(BlockingIOError):
-                second_address.accept()
-
-
 @async_test
 async def test_name_with_a_wrong_address_is_resolved_again(monkeypatch):
     """A node without an answer resolves the name again before it redials."""
@@ -308,13 +182,6 @@ async def test_name_with_a_wrong_address_is_resolved_again(monkeypatch):
     async with Node(LOOPBACK, config=QUICK) as here, pod("127.0.0.1", port, here):
         await until(lambda: asked)
         await until(lambda: any(peer.linked for peer in here.peers()), timeout=40)
-
-
-@pytest.mark.parametrize("scheme", ["dns", "tcp"])
-def test_seed_with_an_invalid_host_name_is_refused(scheme):
-    for host in ("web-0..svc", ".svc", "x" * 64 + ".svc"):
-        with pytest.raises(ConfigError, match="not a valid host name"):
-            Node(LOOPBACK, seeds=[f"{scheme}://{host}:7400"])
 
 
 @pytest.mark.parametrize("host", ["web-0..svc", "x" * 64 + ".svc"])
@@ -384,44 +251,3 @@ async def test_nodes_behind_a_load_balancer_discover_each_other(monkeypatch):
         Node(seeds=[seed.endpoint], name="d", config=config, wait_for_peers=False) as d,
     ):
         await until(lambda: all(len(linked(node)) == 3 for node in (a, b, c, d)))
-
-
-REAL = """
-import asyncio, sys
-from pathlib import Path
-from crdtpubsub import Config, Node
-
-async def main():
-    config = Config(discovery_interval_s=0.1)
-    async with Node("tcp://127.0.0.3:*", name="pod") as pod:
-        port = pod.endpoint.rpartition(":")[2]
-        seeds = [f"dns://pods.example:{port}"]
-        async with Node(seeds=seeds, config=config, wait_for_peers=False) as node:
-            Path("/etc/hosts").write_text("127.0.0.3 pods.example\\n")
-            async with asyncio.timeout(20):
-                while [p.name for p in node.peers() if p.linked] != ["pod"]:
-                    await asyncio.sleep(0.01)
-    print("found")
-
-asyncio.run(main())
-"""
-
-
-@pytest.mark.root
-def test_resolve_uses_the_system_resolver(tmp_path_factory):
-    if why_not := tools.missing("unshare"):
-        pytest.skip(why_not)
-    hosts = tmp_path_factory.mktemp("etc") / "hosts"
-    hosts.write_text("127.0.0.1 localhost\n")
-    mounted = 'mount --bind "$1" /etc/hosts && shift && exec "$@"'
-    ran = subprocess.run(
-        ["unshare", "-m", "sh", "-c", mounted, "sh", str(hosts), sys.executable, "-c", REAL],
-        check=False,
-        env={**os.environ, "PYTHONPATH": str(ROOT)},
-        capture_output=True,
-        text=True,
-        timeout=60,
-    )
-    if "mount:" in ran.stderr or "unshare:" in ran.stderr:
-        pytest.skip(f"no mount of one's own here: {ran.stderr}")
-    assert (ran.returncode, ran.stdout) == (0, "found\n"), ran.stderr

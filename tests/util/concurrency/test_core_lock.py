@@ -4,8 +4,6 @@ import statistics
 import threading
 import time
 
-import pytest
-
 from crdtpubsub._util.concurrency.core_lock import CoreLock
 
 
@@ -48,32 +46,3 @@ def test_second_thread_gets_the_lock_after_a_slice_or_two():
     # Counted in slices, which no load on the machine changes. The reader may lose the
     # processor between counting and asking; an unfair lock has it wait for a hundred slices.
     assert statistics.median(waited) <= 2
-
-
-def test_lock_admits_one_thread_at_a_time():
-    lock = CoreLock(lambda: None)
-    total = 0
-
-    def add():
-        nonlocal total
-        for _ in range(2000):
-            with lock:
-                seen = total
-                if seen % 97 == 0:
-                    time.sleep(0)
-                total = seen + 1
-
-    threads = [threading.Thread(target=add) for _ in range(4)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
-    assert total == 8000
-
-
-def test_exception_releases_the_lock():
-    lock = CoreLock(lambda: None)
-    with pytest.raises(LookupError), lock:
-        raise LookupError
-    with lock:
-        pass

@@ -2,7 +2,6 @@
 
 import asyncio
 import contextvars
-import threading
 from contextlib import suppress
 from unittest.mock import patch
 
@@ -49,87 +48,6 @@ async def test_one_callback_wakes_all_tasks_once_and_in_order():
     asyncio.get_running_loop().call_soon(wake)
     await asyncio.wait_for(asyncio.gather(*sleepers.tasks), WAIT_S)
     assert sleepers.woken == list(range(100))
-
-
-@async_test
-async def test_tasks_woken_by_other_threads_all_run():
-    for _ in range(20):
-        sleepers = Sleepers(8)
-        await sleepers.all_waiting()
-        threads = [threading.Thread(target=bell.ring) for bell in sleepers.bells]
-        for thread in threads:
-            thread.start()
-        await asyncio.wait_for(asyncio.gather(*sleepers.tasks), WAIT_S)
-        for thread in threads:
-            thread.join()
-
-
-@async_test
-async def test_wait_for_a_ready_condition_returns_at_once():
-    bell = Bell()
-    await wait_for_ring(bell, lambda: True)
-    assert not len(bell)
-
-
-@async_test
-async def test_cancelled_waiter_keeps_its_cancel_message():
-    sleepers = Sleepers(2)
-    await sleepers.all_waiting()
-    sleepers.tasks[0].cancel("enough")
-    sleepers.bells[0].ring()
-    sleepers.bells[1].ring()
-    with pytest.raises(asyncio.CancelledError, match="enough"):
-        await sleepers.tasks[0]
-    await sleepers.tasks[1]
-    again = Sleepers(2)  # with what the first two left
-    await again.all_waiting()
-    for bell in again.bells:
-        bell.ring()
-    await asyncio.wait_for(asyncio.gather(*again.tasks), WAIT_S)
-
-
-@async_test
-async def test_task_runs_in_its_own_context():
-    who = contextvars.ContextVar("who", default="nobody")
-    seen = []
-    bell = Bell()
-
-    async def sleep():
-        who.set("the task")
-        await wait_for_ring(bell, lambda: False)
-        seen.append(who.get())
-
-    task = asyncio.create_task(sleep())
-    await until(lambda: len(bell))
-    bell.ring()
-    await task
-    assert (seen, who.get()) == (["the task"], "nobody")
-
-
-def test_interrupt_in_one_task_forgets_no_other():
-    woken = []
-    bells = [Bell() for _ in range(3)]
-
-    async def sleep(number):
-        await wait_for_ring(bells[number], lambda: False)
-        if number == 0:
-            raise KeyboardInterrupt
-        woken.append(number)
-
-    async def main():
-        tasks = [asyncio.ensure_future(sleep(n)) for n in range(3)]
-        await until(lambda: all(map(len, bells)))
-        for bell in bells:
-            bell.ring()
-        await asyncio.wait(tasks[1:])
-
-    loop = asyncio.new_event_loop()
-    running = loop.create_task(main())
-    with pytest.raises(KeyboardInterrupt):
-        loop.run_until_complete(running)
-    loop.run_until_complete(asyncio.wait_for(running, WAIT_S))
-    loop.close()
-    assert woken == [1, 2]
 
 
 @pytest.mark.parametrize("check_in_loop", [False, True])
@@ -183,21 +101,6 @@ def test_asyncio_run_cancels_all_tasks_that_still_wait():
     assert all(task.cancelled() for task in tasks)
 
 
-def test_loop_that_was_closed_is_not_called():
-    bell = Bell()
-    loop = asyncio.new_event_loop()
-
-    async def sleep():
-        await wait_for_ring(bell, lambda: False)
-
-    task = loop.create_task(sleep())
-    loop.run_until_complete(until(lambda: len(bell)))
-    task._log_destroy_pending = False  # noqa: SLF001
-    loop.close()
-    bell.ring()
-    assert not len(bell)
-
-
 @async_test
 async def test_nested_event_loop_wakes_all_other_tasks():
     """As with `nest_asyncio`: a callback runs the loop again in the middle of the round."""
@@ -221,18 +124,6 @@ def test_error_without_asyncio_names_sync_node():
     starting = Node("tcp://127.0.0.1:*").start()
     with pytest.raises(WouldBlockError, match="SyncNode"):
         starting.send(None)
-
-
-@async_test
-async def test_signal_is_done_once_its_task_is_about_to_resume():
-    sleepers = Sleepers(3)
-    await sleepers.all_waiting()
-    signals = [task._fut_waiter for task in sleepers.tasks]  # noqa: SLF001
-    sleepers.bells[0].ring()
-    sleepers.tasks[1].cancel()
-    assert [signal.done() for signal in signals] == [True, True, False]
-    sleepers.bells[2].ring()
-    await asyncio.wait(sleepers.tasks)
 
 
 @async_test

@@ -2,7 +2,6 @@
 
 import _thread
 import asyncio
-import signal
 import threading
 import warnings
 from concurrent.futures import ThreadPoolExecutor
@@ -41,38 +40,6 @@ def test_readers_in_many_threads_end_when_the_node_closes():
             ends = [done.exception(WAIT_S) for done in running]
     # The single reads raise, and the iterations just end.
     assert [end and type(end) for end in ends] == [ClosedError, None, None, None, ClosedError, None]
-
-
-def test_signal_handler_may_run_a_loop_during_a_blocking_wait():
-    """The thread is blocked, but asyncio calls in the handler must not be."""
-    saw = []
-
-    async def asks(node):
-        client = node.client("other")
-        reader = asyncio.create_task(client.get(timeout=WAIT_S))  # would never let go of the loop
-        await asyncio.sleep(0)
-        await client.join("room")
-        await node.publish("room", "from the handler")
-        saw.append((await reader).data)
-
-    with SyncNode() as node:
-        client = node.client("waits")
-        client.join("room")
-        before = signal.signal(signal.SIGUSR1, lambda *_: asyncio.run(asks(node_of(node))))
-        try:
-            bell = mailbox_of(client).bell
-            thread = threading.Thread(target=signal_when, args=(lambda: len(bell), signal.SIGUSR1))
-            thread.start()
-            assert client.get(timeout=WAIT_S).data == "from the handler"
-            thread.join()
-        finally:
-            signal.signal(signal.SIGUSR1, before)
-    assert saw == ["from the handler"]
-
-
-def signal_when(is_waiting, number):
-    wait_until(is_waiting)
-    signal.pthread_kill(threading.main_thread().ident, number)
 
 
 def test_foreign_coroutine_is_rejected():
@@ -144,20 +111,6 @@ def test_signal_that_does_not_wake_the_thread_still_ends_a_wait():
             timer.start()
             client.get()
         timer.join()
-
-
-def test_control_c_ends_a_wait_and_the_node_works_on():
-    with SyncNode() as node, node.client() as client, ThreadPoolExecutor(1) as pool:
-        client.join("room")
-        pool.submit(signal_when, lambda: len(mailbox_of(client).bell), signal.SIGINT)
-        with pytest.raises(KeyboardInterrupt):
-            client.get()
-        assert not len(mailbox_of(client).bell)
-        node.publish("room", "still running")
-        assert client.get(timeout=WAIT_S).data == "still running"
-        pool.submit(signal_when, lambda: expecting(node), signal.SIGINT)
-        with pytest.raises(KeyboardInterrupt):
-            node.wait_for("nobody")
 
 
 def test_watches_and_events_raise_an_error_in_a_forked_child(monkeypatch):

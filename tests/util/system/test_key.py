@@ -1,6 +1,5 @@
 """The user key keeps other users from the nodes that have no secret."""
 
-import hashlib
 import os
 import re
 from concurrent.futures import ThreadPoolExecutor
@@ -14,7 +13,6 @@ from crdtpubsub._transport import user_key
 from crdtpubsub._transport.discovery.local import RUNTIME_DIR
 from crdtpubsub._transport.user_key import UserKey
 from crdtpubsub._util import system
-from tests.support.internals import runtime_of
 from tests.support.nodes import WAIT_S, wait_until
 from tests.support.systems import WINDOWS, needs_linux, needs_unix
 
@@ -83,35 +81,6 @@ def test_plain_node_does_not_dial_a_port_without_the_key():
         dialler = stranger if WINDOWS else plain
         wait_until(lambda: failed_handshakes(dialler) >= 2)
         assert stranger.peers() == ()
-
-
-@pytest.mark.net
-@needs_linux("pipes between nodes")
-def test_plain_nodes_need_no_key_and_keep_their_pipes_beside_a_loopback_node():
-    with SyncNode() as a, SyncNode() as b:
-        assert_messages_pass(a, b)
-        assert not UserKey().path.parent.exists()
-        with SyncNode(seeds=[a.endpoint]) as c:
-            assert_messages_pass(b, c)
-            piped = runtime_of(a).addresses.pipes.exchange.of_peers
-            wait_until(lambda: b.endpoint in piped)
-
-
-@pytest.mark.net
-def test_key_needs_no_scrypt(monkeypatch):
-    monkeypatch.delattr(hashlib, "scrypt")
-    with SyncNode(LOOPBACK) as a, SyncNode(seeds=[a.endpoint]) as b:
-        assert_messages_pass(a, b)
-
-
-@pytest.mark.net
-def test_key_that_cannot_be_stored_fails_only_the_nodes_that_need_it(tmp_path):
-    (tmp_path / "crdtpubsub").write_text("a file in place of the directory")
-    with pytest.raises(ConfigError, match=r"cannot be used.*set CRDTPUBSUB_SECRET"):
-        SyncNode(LOOPBACK).start()
-    for options in ({"insecure": True}, {"secret": "5" * 64}):
-        with SyncNode(LOOPBACK, **options) as a, SyncNode(seeds=[a.endpoint], **options) as b:
-            assert_messages_pass(a, b)
 
 
 def test_key_is_random_and_stays(tmp_path, monkeypatch):

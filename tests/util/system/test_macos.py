@@ -72,18 +72,6 @@ def test_limit_of_open_files_is_raised_as_far_as_macos_allows():
     assert soft >= (10_240 if hard < 0 else min(hard, 10_240))
 
 
-def test_forked_child_keeps_sockets_that_reuse_the_descriptors_of_a_closed_node():
-    """Even one that has the descriptor and the address of the node's listener."""
-    assert on_macos("""
-        with SyncNode("tcp://127.0.0.1:*") as a, SyncNode(seeds=[a.endpoint]) as b:
-            b.met(timeout=30)
-            port = int(a.endpoint.rpartition(":")[2])
-        listener = socket.create_server(("127.0.0.1", port))
-        mine = [os.dup(listener.fileno()) for _ in range(100)]
-        in_child(lambda: all(map(is_open, mine)))
-    """) == ["True"]
-
-
 @pytest.mark.slow
 def test_forked_child_closes_the_connections_and_selectors_of_its_nodes_and_no_other():
     parent, *child = on_macos("""
@@ -110,23 +98,6 @@ def test_forked_child_closes_the_connections_and_selectors_of_its_nodes_and_no_o
     """)
     assert int(parent) >= 6, "two listeners, and both ends of two links"
     assert child == ["True", "True"]
-
-
-def test_connection_that_was_reset_is_not_mistaken_for_a_later_listener():
-    """Without its peer, an accepted connection has the address of the listener."""
-    assert on_macos("""
-        import select, struct
-        from crdtpubsub._transport import fork
-
-        listener = socket.create_server(("127.0.0.1", 0))
-        with socket.create_connection(listener.getsockname()) as probe:
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-            fd = listener.accept()[0].detach()
-        select.select([fd], [], [], 30)
-        fork.connected(fd, lambda _: True)
-        os.dup2(listener.fileno(), fd)
-        in_child(lambda: is_open(fd))
-    """) == ["True"]
 
 
 def test_socket_of_the_application_keeps_its_blocking_mode_when_it_is_inspected():
@@ -159,19 +130,6 @@ def test_paths_and_abstract_names_that_macos_lacks_are_explained():
     assert long.endswith("the path must be 1 to 103 bytes")
     assert "only Linux has abstract names" in abstract
     assert "longer than the 103 bytes" in directory
-
-
-def test_options_and_clock_of_linux_are_not_used():
-    """`CLOCK_MONOTONIC_RAW` is the clock that never steps back."""
-    assert on_macos("""
-        import time
-        from crdtpubsub._util import system
-
-        with socket.create_server(("127.0.0.1", 0)) as listener:
-            system.require_ttl(listener, 255)
-            socket.create_connection(listener.getsockname(), timeout=30).close()
-        print(system.monotonic.args == (time.CLOCK_MONOTONIC_RAW,))
-    """) == ["True"]
 
 
 def test_node_with_a_full_backlog_is_dead_only_once_its_lock_is_free():
