@@ -29,9 +29,9 @@ def slow(*values: object) -> list[Any]:
     return [pytest.param(value, marks=pytest.mark.slow) for value in values]
 
 
-def first_seeds(count: int, *, quick: int = 1) -> list[Any]:
-    """Return `range(count)` as parameters, of which all but the first few are `slow`."""
-    return [*range(min(quick, count)), *slow(*range(quick, count))]
+def nightly(*values: object) -> list[Any]:
+    """Return these values of one parameter, marked `nightly`."""
+    return [pytest.param(value, marks=pytest.mark.nightly) for value in values]
 
 
 def seeds(count: int, *, nightly: int) -> range:

@@ -43,12 +43,17 @@ def check_world(seed: int, **options: Any) -> Summary:
     return summary
 
 
-def cases(rows: Iterable[tuple[Any, ...]], *, quick: Container[Plant] = ()) -> list[Any]:
-    """Return parameters named after the plant that begins each row; `slow` unless in `quick`."""
-    return [
-        pytest.param(*row, id=row[0].__name__, marks=() if row[0] in quick else pytest.mark.slow)
-        for row in rows
-    ]
+def cases(
+    rows: Iterable[tuple[Any, ...]], *, quick: Container[Plant] = (), nightly: Container[Plant] = ()
+) -> list[Any]:
+    """Return parameters named after the plant that begins each row; `slow` by default."""
+
+    def marks(plant: Plant) -> list[pytest.MarkDecorator]:
+        if plant in quick:
+            return []
+        return [pytest.mark.nightly if plant in nightly else pytest.mark.slow]
+
+    return [pytest.param(*row, id=row[0].__name__, marks=marks(row[0])) for row in rows]
 
 
 @pytest.fixture
@@ -131,5 +136,5 @@ def pytest_runtest_logreport(report: pytest.TestReport) -> None:
 if __name__ == "__main__":
     command = [sys.executable, "-m", "pytest", "-q", "-p", _MODULE, "--timeout=0"]
     command += ["-m", "slow or nightly or not slow"]  # all of them
-    command += ["-o", "testpaths=tests/sim tests/chaos/test_worlds.py"]
+    command += ["-o", "testpaths=tests/sim"]
     sys.exit(subprocess.run([*command, *sys.argv[1:]], check=False).returncode)

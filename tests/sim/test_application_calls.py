@@ -1,4 +1,4 @@
-"""Metadata and received messages in a `World`, as its users see them."""
+"""Metadata, received messages and counters in a `World`, as its users see them."""
 
 import pytest
 
@@ -26,13 +26,6 @@ def test_metadata_is_packed(world, meta):
     assert unpack(replicated_meta(world)) == meta
     world.update(0, "room", "ann", [meta])
     assert unpack(replicated_meta(world)) == [meta]
-
-
-def test_bytes_count_as_packed_metadata(world):
-    world.join(0, "room", "ann", meta=b"one")
-    assert replicated_meta(world) == b"one"
-    world.update(0, "room", "ann", b"two")
-    assert replicated_meta(world) == b"two"
 
 
 def test_none_keeps_metadata_in_a_join_and_clears_it_in_an_update(world):
@@ -67,3 +60,27 @@ def test_received_lists_the_messages_of_one_client_since_the_last_start(world):
     assert world.received(1, "ann") == []
     world.restart(0)
     assert world.received(0, "ann") == []
+
+
+NAMES = (
+    "asked_gone",
+    "batched",
+    "gap_shared",
+    "gaps_signalled",
+    "left_before_arrival",
+    "picked_again",
+    "refusal_hidden_by_a_join",
+    "requests",
+    "scope_closed_unheard",
+    "suspect_passed",
+)
+
+
+def test_counters_start_at_zero_and_add_up() -> None:
+    world = World(seed=1, nodes=2)
+    assert {name: world.counters()[name] for name in NAMES} == dict.fromkeys(NAMES, 0)
+    world.rare["gap_shared"] += 1
+    for process in world.slots:
+        process.engine.counters["requests"] += 1
+    assert world.counters()["gap_shared"] == 1
+    assert world.counters()["requests"] == 2

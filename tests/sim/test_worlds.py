@@ -12,23 +12,23 @@ from tests.sim.pinned import check_world
 from tests.sim.random_worlds import WORLDS
 
 SEEDS = {
-    "members": seeds(5, nightly=25),
+    "members": seeds(2, nightly=25),
     "sharded": seeds(1, nightly=15),
-    "work": seeds(2, nightly=10),
-    "defaults": seeds(2, nightly=10),
-    "pipes": seeds(3, nightly=15),
-    "broker": seeds(3, nightly=15),
-    "edges": seeds(10, nightly=80),
-    "removals": seeds(6, nightly=40),
-    "jobs": seeds(3, nightly=20),
-    "readers": seeds(3, nightly=20),
-    "lasting": seeds(4, nightly=40),
-    "churn": seeds(2, nightly=6),
+    "work": seeds(1, nightly=10),
+    "defaults": seeds(1, nightly=10),
+    "pipes": seeds(1, nightly=15),
+    "broker": seeds(1, nightly=15),
+    "edges": seeds(4, nightly=80),
+    "removals": seeds(2, nightly=40),
+    "jobs": seeds(2, nightly=20),
+    "readers": seeds(2, nightly=20),
+    "lasting": seeds(2, nightly=40),
+    "churn": seeds(1, nightly=6),
     "tokens": seeds(1, nightly=6),
     "overload": seeds(1, nightly=25),
     "restarts": seeds(3, nightly=30),
-    "subscriptions": seeds(6, nightly=24),
-    "piped-subscriptions": seeds(6, nightly=24),
+    "subscriptions": seeds(3, nightly=24),
+    "piped-subscriptions": seeds(3, nightly=24),
 }
 
 COUNTED = range(80, 130)

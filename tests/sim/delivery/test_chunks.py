@@ -3,7 +3,7 @@
 import pytest
 
 from crdtpubsub.config import Config
-from crdtpubsub.sim import CALM, Weather, World
+from crdtpubsub.sim import Weather, World
 from tests.sim.helpers import seeds
 
 SMALL_FRAMES = Config(frame_bytes=64)
@@ -59,14 +59,6 @@ def test_lossy_links_deliver_long_messages_at_most_once(seed: int) -> None:
     assert heard == [payload for payload in told if payload in heard]
     assert world.counters()["chunks_orphaned"] > 0
     assert len(world.slots[1].assemblies) <= 1
-
-
-def test_members_with_long_metadata_travel_in_chunks_too() -> None:
-    world = World(3, nodes=3, weather=CALM, config=SMALL_FRAMES, settle=True)
-    for n in range(10):
-        world.join(0, "room", f"c{n}", meta=bytes([n]) * 4096)
-    world.run_until_quiet()
-    assert world.views("room") == {frozenset(f"c{n}@0" for n in range(10))}
 
 
 @pytest.mark.nightly

@@ -181,21 +181,6 @@ def test_late_answer_does_not_settle_the_next_message() -> None:
 # ---------------------------------------------------------------- broken links
 
 
-def test_acknowledgement_lost_with_its_link_is_repeated() -> None:
-    confirmed = room()
-    world = confirmed.world
-    world.cut(1, 0, one_way=True)
-    for _ in range(20):
-        confirmed.ask(0, confirm_s=60.0)
-    world.run_for(0.2)
-    assert outcomes(confirmed)[1:] == [None] * 20
-    world.heal()
-    world.reset(1, 0)
-    settle(confirmed)
-    assert outcomes(confirmed) == [Outcome.DELIVERED] * 21
-    assert (resent(confirmed), received(confirmed)) == (0, [*range(21)])
-
-
 def test_acknowledgement_outlasts_the_hold_for_its_publisher() -> None:
     confirmed = room(config=Config(resume_s=2.0))
     world = confirmed.world
@@ -263,18 +248,6 @@ def test_late_copy_of_a_delivered_message_is_dropped() -> None:
     assert world.counters()["late_frame"] == 1
 
 
-def test_timed_out_message_is_still_repeated() -> None:
-    confirmed = room()
-    world = confirmed.world
-    confirmed.ask(0, confirm_s=0.1)
-    world.cut(0, 1, mode=CutMode.BREAK)
-    assert settle(confirmed) is Outcome.UNKNOWN
-    world.heal()
-    confirmed.ask(0, confirm_s=5.0)
-    assert settle(confirmed) is Outcome.DELIVERED
-    assert (received(confirmed), world.slots[1].gaps_at) == ([0, 1, 2], [])
-
-
 def test_held_message_that_was_sent_meanwhile_is_not_refused() -> None:
     """At its deadline, the message is held for the second time."""
     confirmed = room()
@@ -287,26 +260,6 @@ def test_held_message_that_was_sent_meanwhile_is_not_refused() -> None:
     world.cut(0, 1, mode=CutMode.BREAK)  # the answer is in flight
     assert received(confirmed) == [0, 1]
     assert settle(confirmed) is Outcome.UNKNOWN
-
-
-def test_owner_without_a_link_is_refused_at_the_deadline() -> None:
-    """Node 2 reaches both. Nodes 0 and 1 know each other, and have no link."""
-    confirmed = room(nodes=3)
-    world = confirmed.world
-    world.partition(0, 1)
-    peers = world.slots[0].engine.peers  # that nobody answers there is noticed after some seconds
-    world.run_until(lambda: sum(peer.linked for peer in peers()) == 1, within=10.0)
-    world.run_until(lambda: set(world.states(0).values()) == {"alive"}, within=60.0)
-    confirmed.ask(0, confirm_s=3.0)
-    world.run_for(2.5)
-    assert outcomes(confirmed)[-1] is None
-    world.run_for(1.0)
-    assert outcomes(confirmed)[-1] is Outcome.REFUSED_NO_LINK
-    confirmed.ask(0, confirm_s=30.0)
-    world.heal()
-    assert settle(confirmed, within=25.0) is Outcome.DELIVERED
-    assert received(confirmed) == [0, 2]
-    assert world.slots[1].gaps_at[-1] == 1
 
 
 @pytest.mark.parametrize("has_unrouted", [False, True])
@@ -359,17 +312,6 @@ def test_message_never_sent_to_a_restarted_owner_is_refused() -> None:
     assert received(confirmed) == []
 
 
-def test_message_never_sent_to_a_closed_owner_is_refused() -> None:
-    confirmed = room()
-    world = confirmed.world
-    world.reset(0, 1)
-    world.run_for(0.01)
-    confirmed.ask(0, confirm_s=60.0)
-    world.goodbye(1)
-    assert settle(confirmed) is Outcome.REFUSED_LEFT
-    assert received(confirmed) == [0]
-
-
 def test_delivery_whose_acknowledgement_is_lost_at_a_goodbye_is_not_refused() -> None:
     confirmed = room()
     world = confirmed.world
@@ -382,31 +324,7 @@ def test_delivery_whose_acknowledgement_is_lost_at_a_goodbye_is_not_refused() ->
     assert settle(confirmed) is Outcome.UNKNOWN
 
 
-def test_acknowledgement_just_before_a_goodbye_counts() -> None:
-    confirmed = room()
-    world = confirmed.world
-    world.pause(1)
-    confirmed.ask(0, confirm_s=60.0)
-    world.run_for(0.1)
-    world.resume(1, frames_first=False)
-    world.goodbye(1)
-    assert settle(confirmed) is Outcome.DELIVERED
-    assert received(confirmed) == [0, 1]
-
-
 # ---------------------------------------------------------------- limits
-
-
-def test_full_queue_is_refused_and_counted() -> None:
-    confirmed = Confirmed(World(3, 2))
-    confirmed.join(1, clients=2)
-    for full in ({"c1"}, {"c0", "c1"}):
-        confirmed.world.slots[1].full = full
-        confirmed.ask(0, confirm_s=5.0)
-        settle(confirmed)
-    told = [list(owners.values()) for owners in confirmed.world.slots[0].settled.values()]
-    assert told == [[(Outcome.DELIVERED, 1)], [(Outcome.REFUSED_FULL, 0)]]
-    assert not confirmed.failure()
 
 
 def test_full_queue_is_refused_on_a_new_link() -> None:

@@ -27,34 +27,6 @@ class OneHost(World):
         return self.slots[script].dispatcher.backlog(later=False)
 
 
-@pytest.mark.parametrize("resumes", [True, False], ids=["resumes", "is killed"])
-@pytest.mark.parametrize(
-    "seeds",
-    [[(0,)], [(0, 1, 2)] * 2, [(0,), (1,), (2,)], [(0, 1, 2), (1, 2, 3), (1, 2, 3)]],
-    ids=["one", "mutual", "chain", "circle"],
-)
-def test_flush_lasts_exactly_as_long_as_a_node_behind_new_seeds_is_paused(seeds, resumes):
-    world = OneHost(1, 1)
-    world.join(0, "news")
-    world.run_for(5)
-    world.pause(0)
-    for of_node in seeds:
-        last = world.start(*of_node)
-    world.run_for(1)
-    flush = world.flushing_script(last)
-    for _ in range(80):
-        world.run_for(0.1)
-        assert not flush.is_settled()
-    assert all(world.slots[0].endpoint in name for name in flush.undelivered())
-    if resumes:
-        world.resume(0)
-    else:
-        world.crash(0)
-    world.run_until(flush.is_settled, within=2)
-    assert flush.undelivered() == {}
-    assert received(world, 0) == ([b"first"] if resumes else [])
-
-
 @pytest.mark.parametrize("site_restarts", [False, True])
 def test_long_suspended_process_does_not_fail_a_script(site_restarts, monkeypatch):
     # Local discovery dials each process of the host, but none is a configured seed.

@@ -185,9 +185,17 @@ PLANTED = [
     (token_waits_for_dead_peers, "no small token"),
 ]
 
+COSTLY = (
+    closed_scope_drops_jobs_silently,
+    frame_parked_during_an_outage,
+    responses_dropped_after_resume_s,
+    restarted_seed_claims_a_complete_view,
+    sharded_jobs_overtaken,
+)
+
 
 @pytest.mark.parametrize(
-    ("plant", "failure"), cases(PLANTED, quick=[flush_ignores_undiscovered_nodes])
+    ("plant", "failure"), cases(PLANTED, quick=[flush_ignores_undiscovered_nodes], nightly=COSTLY)
 )
 def test_random_worlds_detect_a_planted_bug(plant, failure, pinned):
     pinned(plant, run_edges, failure, seeds=range(1000), control=True)

@@ -9,10 +9,11 @@ import pytest
 from crdtpubsub._protocol.delivery import receiver
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.delivery.responses.questions import Questions
+from crdtpubsub._protocol.waits.members import KEY_RECEIPT, MEMBERS, RECEIPT, MemberWait
 from crdtpubsub.errors import UnreachableError
+from crdtpubsub.sim import World
 from crdtpubsub.sim.faults import Weather
 from crdtpubsub.sim.receipts import wrong_verdict
-from crdtpubsub.sim.world import World
 from tests.sim.helpers import seeds
 from tests.sim.sites import each_kind_of_scope
 
@@ -101,3 +102,25 @@ def test_silent_node_whose_members_are_unknown_may_have_the_message():
     world.resume(receiver.index)
     world.run_for(1.0)
     assert [payload for _, _, payload in receiver.delivered] == [b"hello"]
+
+
+@pytest.mark.parametrize("confirmed", [RECEIPT, KEY_RECEIPT])
+def test_confirmed_message_waits_for_a_peer_that_its_receipt_would_blame(confirmed):
+    world = World(1, 3, settle=True)
+    world.run_for(3.0)
+    publisher, early, late = world.slots
+    open_scope = methodcaller("open_scope", "site", sharded=True)
+    early.feed(open_scope)
+    world.run_for(0.1)
+    publisher.feed(open_scope)
+    receipt, other = (
+        MemberWait(publisher.dispatcher, rule, "site", "room") for rule in (confirmed, MEMBERS)
+    )
+    assert {*receipt.check()} == {*other.check()} == {early.node}
+    late.feed(open_scope)
+    world.pause(2)
+    world.run_for(0.05)
+    assert ({*receipt.check()}, other.check()) == ({late.node}, [])
+    world.resume(2)
+    world.run_for(0.05)
+    assert (receipt.check(), receipt.unknown.awaited_or_overdue) == ([], [])

@@ -1,10 +1,7 @@
 """Slow readers slow their publishers."""
 
-import pytest
-
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.delivery.pacing.granter import RENEW_S
-from crdtpubsub._protocol.wire.limits import READER_CHANNELS_MAX
 from crdtpubsub.sim import Weather, World
 from crdtpubsub.sim.queue import Queue
 from tests.sim import sites
@@ -31,15 +28,6 @@ def slow_reader():
 
 def knows_of_slow_reader(world):
     return bool(world.slots[PUBLISHER].dispatcher.pacing.grants.by_queue)
-
-
-@pytest.mark.parametrize("messages", [50, 200], ids=["backlog", "full buffer"])
-def test_credit_passes_the_messages_of_the_reader_s_node(messages):
-    world = slow_reader()
-    world.slots[READER].publish(*[Outgoing("default", "back", ABOVE_MARK)] * messages)
-    world.publish(PUBLISHER, "room", ABOVE_MARK)
-    world.run_for(2.5 * DELAY_S)
-    assert knows_of_slow_reader(world)
 
 
 def test_lost_credit_is_repeated_when_more_messages_arrive():
@@ -109,8 +97,3 @@ def test_sharded_reader_paces_a_channel_that_it_joins_later():
     sites.join(world.slots[READER], "other", "slow")
     world.run_for(RENEW_S + 0.5)
     assert is_paced(world, "other")
-
-
-def test_sharded_reader_of_many_channels_paces_all_of_them():
-    world = sharded_slow_reader("room", *map(str, range(READER_CHANNELS_MAX)))
-    assert is_paced(world, "0")

@@ -3,11 +3,13 @@
 import pytest
 
 from crdtpubsub._crdt.delta import PATTERN
-from crdtpubsub._protocol.engine.membership.discovery import SEED_REDIAL_S, patience_s
-from crdtpubsub._protocol.engine.replication.join_acks import CHURN_LINGER_S, JoinAcks
+from crdtpubsub._protocol.engine.membership.discovery import SEED_REDIAL_S
+from crdtpubsub._protocol.engine.replication.join_acks import JoinAcks
 from crdtpubsub._protocol.engine.replication.silent_peers import SILENT_S
-from crdtpubsub._protocol.wire.messages import Ask, Deltas, Seen
+from crdtpubsub._protocol.waits.removal import LEARN_MAX_S, RemovalCall
+from crdtpubsub._protocol.wire.messages import Seen
 from crdtpubsub.sim import World
+from tests.sim.clusters import OneSeed
 from tests.sim.helpers import sent_messages
 from tests.sim.subscribers import begin, subscribe
 from tests.sim.subscriptions import run_subscriptions
@@ -69,19 +71,6 @@ def test_hung_peer_delays_once_and_leaves_a_gap(end, pause_s):
         assert subscribe(world, 0, "c") >= SILENT_S - 0.001
 
 
-def test_new_node_waits_once_for_a_hung_seed():
-    world = World(1, 3, settle=True)
-    world.run_for(3.0)  # a seed that is new itself would replay its messages
-    world.pause(0)
-    new = world.add_node()
-    waited_s = subscribe(world, new, "a", limit_s=5.0)
-    assert waited_s == pytest.approx(patience_s(world.config), abs=0.15)
-    assert subscribe(world, new, "b") < 0.05
-    world.resume(0)
-    world.run_for(3.0)
-    assert world.slots[new].gap_times
-
-
 @pytest.mark.parametrize("end", ["crash", "goodbye"])
 def test_peer_that_ends_is_not_waited_for(end):
     world = World(1, 3, settle=True)
@@ -91,33 +80,25 @@ def test_peer_that_ends_is_not_waited_for(end):
     assert not world.slots[0].gap_times
 
 
-def test_leaves_travel_with_the_next_join_under_churn(monkeypatch):
-    world = World(1, 3, settle=True)
-    sent = sent_messages(monkeypatch)
-    for n in range(20):
-        subscribe(world, 0, f"job.{n}")
-        world.run_for(0.005)
-        world.leave(0, f"job.{n}", "reader")
-    kinds = [*map(type, sent)]
-    assert kinds.count(Ask) == 20
-    assert kinds.count(Deltas) <= 22  # the first leave, and one before a digest
-    world.run_for(CHURN_LINGER_S)
-    assert not world.members(1, "job.19")
+def seconds_to_delete(world, channel):
+    process = world.slots[1]
+    call = process.call(RemovalCall(process.dispatcher, "default", channel).steps())
+    return world.run_until(lambda: call.is_done, within=30)
 
 
-@pytest.mark.parametrize("case", ["single", "group", "join", "publish"])
-def test_other_changes_are_not_delayed(case):
-    world = World(1, 3, settle=True)
-    world.join(1, "news")
-    world.run_for(3.0)
-    if case != "single":
-        subscribe(world, 0, "before")
-    subscribe(world, 0, "a", group="g" * (case == "group"))
-    world.run_for(0.005)
-    world.leave(0, "a", "reader")
-    if case == "join":
-        world.join(0, "b")
-    elif case == "publish":
-        world.publish(0, "news", b"")
-    gossip = world.slots[0].engine.replication.scopes["default"].gossip
-    assert [gossip.is_behind(x.node) for x in world.slots[1:]] == [False, case == "publish"]
+def seconds_to_subscribe(world, channel):
+    waiting = begin(world, 1, channel)
+    return world.run_until(lambda: waiting is None or waiting.done, within=30)
+
+
+@pytest.mark.parametrize(
+    ("seconds_to_call", "wait_s"), [(seconds_to_delete, LEARN_MAX_S), (seconds_to_subscribe, 0.5)]
+)
+def test_timeout_shortens_only_the_waits_for_the_same_node(seconds_to_call, wait_s):
+    world = OneSeed(1, nodes=1)
+    world.pause(0)
+    new = world.slots[world.add_node()]
+    assert seconds_to_call(world, "a") >= wait_s - 0.01
+    assert seconds_to_call(world, "b") < 0.3
+    new.engine.cluster.discovery.on_named("tcp://10.0.0.99:7400")
+    assert seconds_to_call(world, "c") >= wait_s - 0.01

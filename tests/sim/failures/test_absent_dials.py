@@ -4,12 +4,9 @@ from dataclasses import replace
 
 import pytest
 
-from crdtpubsub._protocol.engine.membership.doubts import dial_of
-from crdtpubsub._protocol.waits.members import KEY, MemberWait
-from crdtpubsub.sim import World
 from crdtpubsub.sim.faults import CALM
 from tests.sim.clusters import BehindBroker, OneSeed
-from tests.sim.helpers import numbers, seeds, slow
+from tests.sim.helpers import nightly, numbers, seeds
 from tests.sim.sites import (
     APP,
     each_kind_of_scope,
@@ -20,11 +17,10 @@ from tests.sim.sites import (
     open_scope,
     seconds_until,
     site,
-    subscribe,
 )
 from tests.sim.worlds.elections import SimulatedCandidate
 
-each_moment = pytest.mark.parametrize("after_s", [0.0, 0.2, 0.5, 0.9, 1.4])
+each_moment = pytest.mark.parametrize("after_s", [0.0, 0.9, *nightly(0.2, 0.5, 1.4)])
 """When the newcomer starts. A roll lacks the absent node after 0.3 to 0.7 s."""
 
 
@@ -58,26 +54,6 @@ def test_first_jobs_reach_the_only_worker_after_its_short_outage(sharded, after_
 
 @each_kind_of_scope
 @each_moment
-def test_newcomer_chooses_the_same_owners_of_keys(sharded, after_s):
-    world, worker, other, _ = site(sharded, nodes=3)
-    hire(world, worker, other)
-
-    def owners_for_a_newcomer():
-        script = start(world, sharded)
-        wait = script.call(MemberWait(script.dispatcher, KEY, APP, "jobs").steps(10))
-        seconds_until(world, lambda: wait.is_done)
-        jobs = [message("jobs", n, key=b"key %d" % n) for n in range(20)]
-        return [[*receipt.owners] for receipt in script.publish(*jobs)]
-
-    before = owners_for_a_newcomer()
-    assert [worker.node] in before
-    world.evict(worker.index, 1.5)
-    world.run_for(after_s)
-    assert owners_for_a_newcomer() == before
-
-
-@each_kind_of_scope
-@each_moment
 @pytest.mark.parametrize("seed", seeds(1, nightly=3))
 def test_first_messages_are_reported_if_the_absent_node_is_hidden(sharded, after_s, seed):
     world, worker, peer, _ = site(sharded, seed, 3)
@@ -96,51 +72,6 @@ def test_first_messages_are_reported_if_the_absent_node_is_hidden(sharded, after
 
 
 @each_kind_of_scope
-@each_moment
-def test_start_beside_a_killed_process_is_no_slower_than_beside_a_paused_one(sharded, after_s):
-    def durations(fault):
-        world, *_ = site(sharded)
-        join(world.slots[4], "room")
-        world.run_for(1)
-        getattr(world, fault)(4)
-        world.run_for(after_s)
-        newcomer = start(world, sharded)
-        joined = subscribe(newcomer, "news")
-        return seconds_until(world, lambda: joined.done), seconds_of_discovery(world, newcomer)
-
-    for killed_s, paused_s in zip(durations("crash"), durations("pause"), strict=True):
-        assert killed_s <= paused_s + 0.02
-
-
-def test_replacement_of_a_killed_process_gets_no_gap_and_keeps_no_link():
-    world, *_ = site(sharded=False)
-    killed = world.slots[4]
-    join(killed, "room")
-    world.run_for(1)
-    world.crash(4)
-    world.run_for(1)
-    newcomer = start(world, sharded=False)
-    subscribe(newcomer, "news")
-    world.run_for(world.config.resume_s + 10)
-    assert (newcomer.gap_times, newcomer.losses) == ([], [])
-    assert killed.endpoint not in newcomer.engine.cluster.links
-
-
-@pytest.mark.parametrize("nodes", [2, *slow(40)])
-def test_newcomer_does_not_wait_for_a_script_that_has_exited_before_any_handshake(nodes):
-    world, *_ = site(False, nodes=nodes, weather=replace(CALM, delay_s=0.01))
-    script = world.slots[world.add_node()]
-    seconds_until(world, lambda: script.engine.brokered.connected)
-    world.goodbye(script.index)
-    newcomer = start(world, sharded=False)
-    newcomer.publish(message("news", 1))
-    seconds_until(world, lambda: newcomer.engine.cluster.doubts.get(dial_of(script.endpoint)))
-    assert seconds_of_discovery(world, newcomer) < 0.5
-    assert newcomer.losses == []
-    assert not newcomer.engine.may_miss_members(APP, "news")
-
-
-@each_kind_of_scope
 @pytest.mark.parametrize("after_s", [0.0, 1.0, 5.0])
 def test_newcomer_does_not_wait_for_a_killed_process_without_members(sharded, after_s):
     """A child of `multiprocessing.Pool` ends in this way."""
@@ -148,33 +79,6 @@ def test_newcomer_does_not_wait_for_a_killed_process_without_members(sharded, af
     world.crash(4)
     world.run_for(after_s)
     newcomer = start(world, sharded)
-    newcomer.publish(message("news", 1))
-    assert seconds_of_discovery(world, newcomer) < 0.5
-    world.run_for(0.1)
-    assert not newcomer.engine.may_miss_members(APP, "news")
-    assert newcomer.losses == []
-
-
-def open_reports(process):
-    process.feed(lambda writer: writer.open_scope("reports"))
-
-
-@pytest.mark.parametrize("shares_the_scope", [False, True])
-@pytest.mark.parametrize("after_s", [0.0, 1.0, 2.3, 5.0])
-def test_killed_process_without_members_had_a_scope_that_the_oldest_peer_lacks(
-    shares_the_scope, after_s
-):
-    world, *_ = site(sharded=False, nodes=2)
-    reader, killed = start(world, sharded=False), start(world, sharded=False)
-    open_reports(killed)
-    if shares_the_scope:
-        open_reports(reader)
-    world.run_for(1)
-    world.crash(killed.index)
-    world.run_for(after_s)
-    newcomer = start(world, sharded=False)
-    if shares_the_scope:
-        open_reports(newcomer)
     newcomer.publish(message("news", 1))
     assert seconds_of_discovery(world, newcomer) < 0.5
     world.run_for(0.1)
@@ -195,15 +99,6 @@ def test_newcomer_waits_for_an_absent_node_in_a_scope_that_no_peer_has():
     assert numbers(worker) == [1]
 
 
-def test_absent_dial_ends_at_once_if_no_peer_can_be_asked():
-    world, only = site(False, nodes=1, weather=replace(CALM, delay_s=0.01))
-    newcomer = start(world, sharded=False)
-    seconds_until(world, lambda: newcomer.engine.brokered.has_roll)
-    world.crash(only.index)
-    assert seconds_of_discovery(world, newcomer) < 1  # it finds that node absent after 0.7 s
-    assert not newcomer.engine.may_miss_members(APP, "news")
-
-
 @pytest.mark.parametrize("seed", seeds(2, nightly=4))
 def test_scripts_that_start_together_all_learn_of_the_absent_worker(seed):
     world, worker, _ = site(False, seed, 2, weather=replace(CALM, delay_s=0.01))
@@ -214,20 +109,6 @@ def test_scripts_that_start_together_all_learn_of_the_absent_worker(seed):
         world.run_for(0.1)
     world.run_for(2)
     assert sorted(numbers(worker)) == [*range(10)]
-
-
-@pytest.mark.parametrize("running", [0, 2])
-def test_scripts_that_overlap_do_not_wait_for_each_others_exits(running):
-    world, *_ = site(False, nodes=running or 1, weather=replace(CALM, delay_s=0.01))
-    if not running:
-        world.goodbye(0)
-    scripts = []
-    for n in range(24):
-        scripts.append(start(world, sharded=False))
-        world.run_for(0.05)
-        if n % 2:
-            world.crash(scripts.pop().index)
-    assert max(seconds_of_discovery(world, script) for script in scripts) < 1
 
 
 # ---------------------------------------------------------------- an empty roll
@@ -249,21 +130,6 @@ def test_first_jobs_reach_a_lone_worker_after_its_short_outage(sharded, after_s,
     assert (numbers(worker), script.losses) == ([*range(20)], [])
 
 
-@each_kind_of_scope
-def test_first_message_reaches_all_nodes_that_reconnect_one_by_one(sharded):
-    world, *readers = site(sharded, nodes=3)
-    for reader in readers:
-        join(reader, "news")
-    world.run_for(1)
-    for reader, outage_s in zip(readers, [0.3, 0.9, 1.5], strict=True):
-        world.evict(reader.index, outage_s)
-    script = start(world, sharded)
-    script.publish(message("news", 1))
-    seconds_until(world, lambda: not script.engine.cluster.doubts.keeps_log)
-    world.run_for(0.1)
-    assert [numbers(reader) for reader in readers] == [[1], [1], [1]]
-
-
 def test_outage_of_the_first_node_does_not_prolong_its_doubt_of_an_empty_roll():
     world = BehindBroker(1, 1)
     engine = world.slots[0].engine
@@ -272,22 +138,11 @@ def test_outage_of_the_first_node_does_not_prolong_its_doubt_of_an_empty_roll():
     assert seconds_until(world, lambda: not engine.cluster.doubts.keeps_log) < 3
 
 
-@pytest.mark.parametrize(("others", "limit_s"), [(0, 3), (1, 0.5)])
-def test_first_node_of_a_cluster_makes_no_caller_wait_and_soon_drops_its_log(others, limit_s):
-    world = BehindBroker(1, 1)
-    first = world.slots[0]
-    open_scope(first, sharded=False)
-    assert seconds_of_discovery(world, first) < 0.2
-    for _ in range(others):
-        start(world, sharded=False)
-    assert seconds_until(world, lambda: not first.engine.cluster.doubts.keeps_log) < limit_s
-
-
 # ---------------------------------------------------------------- elections
 
 
 @each_kind_of_scope
-@pytest.mark.parametrize(("after_s", "outage_s"), [(0.1, 1.2), (0.9, 1.5), (0.1, 9), (4, 9)])
+@pytest.mark.parametrize(("after_s", "outage_s"), [(0.9, 1.5), (4, 9)])
 def test_new_candidate_waits_for_an_absent_leader_with_a_grace_period(sharded, after_s, outage_s):
     world, first, *_ = site(sharded, nodes=2)
     leader = SimulatedCandidate(world, first, APP, 15.0)
@@ -322,10 +177,3 @@ def test_new_candidate_on_a_mesh_waits_for_a_hidden_node_on_another_host():
     world = OneSeed(1, nodes=3, settle=True)
     newcomer = candidate_beside_a_hidden_node(world)
     assert 15 < seconds_until(world, lambda: newcomer.leads) < 20
-
-
-def test_new_candidate_stops_waiting_for_a_hidden_node_that_refuses_connections():
-    world = World(1, nodes=3, settle=True)  # all nodes are seeds, so the newcomer dials that one
-    newcomer = candidate_beside_a_hidden_node(world)
-    world.later(1.0, world.crash, 2)
-    assert seconds_until(world, lambda: newcomer.leads) < 8

@@ -48,7 +48,7 @@ def test_dead_first_connection_is_replaced_after_five_seconds(dead):
     assert PATIENCE_MIN_S < seconds < PATIENCE_MIN_S + 2.5
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_cluster_with_two_starved_nodes_forms():
     """Early redials, or a whole digest from each node in each second, make this take longer."""
     world = World(1, nodes=24, weather=Weather(delay_s=0.002, jitter_s=0.002))

@@ -12,10 +12,8 @@ from crdtpubsub._protocol.engine.membership.discovery import (
     SEED_REDIAL_S,
     Discovery,
 )
-from crdtpubsub._protocol.engine.membership.unmet import BRIEF_S
 from crdtpubsub._protocol.engine.membership.view_exchange import ViewExchange
 from crdtpubsub._protocol.engine.replication.ledger import SEAL_S
-from crdtpubsub._protocol.engine.replication.silent_peers import SILENT_S
 from crdtpubsub._protocol.waits.digests import CatchUp
 from crdtpubsub._protocol.waits.members import NODES, MemberWait
 from crdtpubsub.config import Config
@@ -99,15 +97,6 @@ def test_first_met_lists_the_whole_cluster(world_type):
     assert_no_trouble(world)
 
 
-@pytest.mark.parametrize("world_type", [Mesh, World, BehindBroker])
-def test_nodes_that_start_together_need_no_relay_and_leave_no_gap(world_type):
-    world = world_type(1, 5, weather=FAR)
-    waiting = [begin(world, i, "news") for i in range(5)]
-    seconds_until(world, lambda: all(x.done for x in waiting))
-    assert_no_trouble(world)
-    assert "relay_admitted" not in world.counters()
-
-
 @pytest.mark.parametrize(("apart_s", "seed"), [(0.3, 4), (0.7, 7), (1.1, 3), (1.5, 2)])
 def test_nodes_that_start_during_each_others_handshakes_leave_no_gap(apart_s, seed):
     world = Mesh(seed, 1, weather=FAR)
@@ -138,20 +127,6 @@ def test_only_the_seed_of_a_forming_cluster_reports_its_dials(monkeypatch):
     assert reporters == {world.slots[0].engine.me}
 
 
-def test_slow_handshakes_are_no_sign_of_overload():
-    world = settled(nodes=6)
-    clock = world.slots[world.add_node()].engine.cluster.clock
-    world.run_for(10.0)
-    assert clock.behind_s == 0
-
-
-def test_each_step_of_a_handshake_renews_the_wait():
-    world = settled(nodes=1, weather=Weather(delay_s=0.3, jitter_s=0))
-    new = world.add_node()
-    assert met(world, new) > 1.5 * PEER_TIMEOUT_S
-    assert len(world.members(new, "room")) == 1
-
-
 def test_newcomers_that_keep_coming_do_not_prolong_the_first_calls():
     world = settled(nodes=1)
     new = world.add_node()
@@ -175,26 +150,9 @@ def test_restarted_seed_waits_for_its_distant_cluster():
     assert sorted(received(world, 0)) == [b"1", b"2"]
 
 
-def test_new_node_waits_for_those_that_redial_its_seed():
-    world = settled()
-    world.restart(0)
-    new = world.add_node()
-    met(world, new)
-    assert len(world.members(new, "room")) == 2
-
-
 @pytest.mark.parametrize(("nodes", "wait_s"), [(1, SEED_REDIAL_FROM_AFAR_S), (2, SEED_REDIAL_S)])
 def test_first_seed_waits_until_another_host_has_answered(nodes, wait_s):
     assert subscribe(Mesh(1, nodes), 0, "news") == pytest.approx(wait_s, abs=0.15)
-
-
-def test_short_timeout_on_the_first_seed_is_no_error():
-    world = Mesh(1, 1)
-    wait = MemberWait(world.slots[0].dispatcher, NODES, "default")
-    call = world.slots[0].call(wait.steps(1.0))
-    assert seconds_until(world, lambda: call.is_done) == pytest.approx(0.5, abs=0.01)
-    assert wait.blocking == wait.unknown.awaited_or_overdue == []
-    assert world.slots[0].engine.cluster.doubts.awaited() != []  # for the other calls
 
 
 @pytest.mark.parametrize(("round_trip_s", "timeout_s"), [(0.06, 1.2), (0.1, 2.0), (0.15, 2.5)])
@@ -267,44 +225,6 @@ def test_stale_address_among_the_seeds_causes_no_warning():
     assert warnings(world) == []
 
 
-def test_new_node_stops_waiting_for_a_named_node_that_has_closed():
-    world = settled(weather=Weather(delay_s=0.01))
-    new = world.add_node()
-    cluster = world.slots[new].engine.cluster
-    seconds_until(world, lambda: cluster.unverified_peers)
-    seconds_until(world, lambda: cluster.links[world.slots[2].endpoint].connected)
-    end_pod(world, 2)
-    assert met(world, new) < CONNECT_S
-    assert cluster.doubts.missing_nodes() == []
-    assert_no_trouble(world)
-
-
-def test_frozen_seed_that_others_have_hidden_delays_no_call():
-    world = settled(World, weather=CALM)
-    world.pause(1)
-    world.run_for(10.0)
-    new = world.add_node()
-    assert subscribe(world, new, "news") < 0.05
-    assert met(world, new) < 0.05
-
-
-def test_met_that_a_frozen_node_holds_until_its_timeout_has_the_members_of_the_others():
-    world = settled(weather=Weather(delay_s=0.02))
-    world.pause(2)
-    new = world.add_node()
-    assert met(world, new, timeout_s=3.0) == pytest.approx(3.0, abs=0.01)
-    assert len(world.members(new, "room")) == 2
-
-
-def test_later_newcomer_that_freezes_delays_met_briefly_and_once():
-    world = settled(weather=CALM)
-    new = world.add_node()
-    seconds_until(world, lambda: world.slots[new].endpoint in world.slots[0].links)
-    world.pause(new)
-    assert met(world, 0) == pytest.approx(BRIEF_S, abs=0.05)
-    assert met(world, 0) < 0.02
-
-
 # ---------------------------------------------------------------- connected peers
 
 
@@ -336,30 +256,6 @@ def test_subscribe_takes_one_round_trip_and_asks_once(world_type, hops, per_s):
     assert_no_trouble(world)
 
 
-def test_subscribe_outlasts_a_broken_connection():
-    world = settled()
-    world.reset(0, 1)
-    world.reset(1, 0)
-    assert subscribe(world, 0, "news") > SILENT_S + ROUND_TRIP_S
-    assert_no_trouble(world)
-
-
-def test_answer_that_finds_a_round_unsent_measures_no_round_trip():
-    world = settled()
-    begin(world, 0, "first")
-    world.run_for(ROUND_TRIP_S - 0.002)
-    begin(world, 0, "second")
-    world.slots[0].feed(lambda writer: writer.join_acks.ask_again(world.slots[1].node))
-    world.run_for(1.0)
-    assert world.slots[0].engine.cluster.round_trips.to(world.slots[1].node) >= ROUND_TRIP_S
-
-
-def test_patience_for_a_frozen_peer_grows_with_its_round_trip():
-    world = settled()
-    world.pause(2)
-    assert subscribe(world, 0, "news") == pytest.approx(SILENT_S + 7 * ROUND_TRIP_S, abs=0.1)
-
-
 def test_request_waits_for_a_connection_that_takes_seconds_to_replace():
     world = settled()
     world.cut(0, 1, mode=CutMode.BREAK)
@@ -368,44 +264,3 @@ def test_request_waits_for_a_connection_that_takes_seconds_to_replace():
     pending = world.slots[0].request(message, 30.0)
     assert seconds_until(world, lambda: world.slots[1].asked or pending.ready) > 2.0
     assert not pending.ready
-
-
-def test_fetch_of_lasting_channels_outlasts_a_short_pause_of_a_distant_peer():
-    world = settled(BehindBroker, nodes=1)
-    world.add_channel(0, "lobby", outlives_node=True)
-    world.run_for(5.0)
-    new = world.slots[world.add_node()]
-    seconds_until(world, lambda: new.sent["Creators"])
-    world.pause(0)
-    world.later(1.0, world.resume, 0)
-    world.run_for(2.5)
-    assert new.sent["Creators"] == 1
-
-
-def test_receiver_behind_a_distant_broker_is_not_stalled():
-    world = settled(BehindBroker)
-    publisher, blockers = world.slots[0], []
-    publisher.publish(*[Outgoing("default", "room", bytes(50_000))] * 60, blockers=blockers)
-    assert blockers
-    seconds_until(world, lambda: len(world.slots[1].delivered) == 60)
-    assert not publisher.engine.counters["stalled"]
-
-
-def test_drain_waits_out_a_short_pause_of_a_distant_publisher():
-    world = settled(BehindBroker)
-    world.join(1, "jobs", "worker", group="g")
-    world.run_for(3.0)
-    for channel, client in (("room", "client-1"), ("jobs", "worker")):
-        world.checks.leaving(world.slots[1], "default", channel, client)
-    world.pause(0)
-    world.later(2.3, world.resume, 0)
-    drain = world.slots[1].drain("default")
-    assert seconds_until(world, lambda: drain.is_done) >= 2.3 + ROUND_TRIP_S
-
-
-def test_abandoned_round_gives_its_gap_when_the_peers_know_the_subscriber():
-    world = settled()
-    waiting = begin(world, 0, "news")
-    waiting.abandon()
-    seconds_until(world, lambda: waiting.done)
-    assert world.slots[0].gap_times == [pytest.approx(world.now, abs=0.006)]

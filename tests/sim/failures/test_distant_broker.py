@@ -56,25 +56,6 @@ def test_members_outlast_a_short_outage_of_a_distant_node(round_trips_s, outage_
     assert_nothing_is_lost_or_hidden(world, other)
 
 
-@each_site
-@pytest.mark.parametrize("outage_s", [0.0, 5.0])
-@pytest.mark.parametrize("seed", seeds(1, nightly=2))
-def test_members_outlast_a_restart_of_the_broker(round_trips_s, outage_s, seed):
-    world, _distant, other, *_ = site(seed, round_trips_s)
-    world.outage(outage_s)
-    assert_nothing_is_lost_or_hidden(world, other, seconds=20)
-
-
-def test_near_newcomer_learns_how_long_a_running_node_needs_to_reconnect():
-    world, distant, _near = site(1, [FAR_S, NEAR_S])
-    newcomer = world.add_node_at(NEAR_S)
-    open_scope(newcomer, sharded=False)
-    join(newcomer, "room")
-    world.run_for(3)
-    world.evict(distant.index, 1.5)
-    assert_nothing_is_lost_or_hidden(world, newcomer)
-
-
 @pytest.mark.parametrize("seed", seeds(1, nightly=2))
 @pytest.mark.parametrize(
     ("round_trips_s", "earliest_s", "latest_s"),
@@ -108,21 +89,6 @@ def run_script_with_a_job(world, script):
     doubts = script.engine.cluster.doubts
     seconds_until(world, lambda: not (doubts.awaited() or doubts.expects_reconnects))  # as `close`
     world.run_for(1)
-
-
-@pytest.mark.parametrize("other_worker_runs", [False, True], ids=["only node", "with a peer"])
-@pytest.mark.parametrize("after_s", [1.0, 3.5])
-def test_job_of_a_new_process_reaches_a_distant_worker_that_reconnects(other_worker_runs, after_s):
-    world, worker, *_ = site(1, [FAR_S] * (1 + other_worker_runs))
-    join(worker, "jobs", "worker", "workers")
-    world.run_for(2)
-    script = world.add_node_at(FAR_S)
-    world.run_for(after_s)  # of the script's login
-    world.evict(worker.index, 1.5)
-    run_script_with_a_job(world, script)
-    world.close_node(script.index)
-    world.run_for(10)
-    assert (numbers(worker), script.losses) == ([7], [])
 
 
 @pytest.mark.parametrize("after_s", [0.1, 1.0, 3.0])

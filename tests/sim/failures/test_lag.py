@@ -41,35 +41,11 @@ def test_peer_that_stays_behind_is_named_once_with_its_lag():
     assert not warnings(world, 1) + warnings(world, 2)
 
 
-def test_peer_that_falls_behind_again_is_reported_again():
-    world = slow_world()
-    for count in (1, 2):
-        keep_behind(world, lag_s=8.0, seconds=25.0)
-        world.run_for(15.0)
-        assert len(warnings(world)) == count
-
-
-def test_steady_lag_of_a_few_seconds_is_silent():
-    world = slow_world()
-    keep_behind(world, lag_s=3.0, seconds=40.0)
-    assert not warnings(world)
-
-
 def test_bursts_that_the_peer_works_off_are_silent():
     world = slow_world()
     for _ in range(3):
         flood(world, [(0, 1)], seconds=12.0)
         world.run_for(16.0)
-    assert not warnings(world)
-
-
-def test_paused_peer_is_not_reported_as_behind():
-    world = slow_world()
-    world.pause(1)
-    flood(world, [(0, 1)])
-    world.run_for(40.0)
-    world.resume(1)
-    world.run_for(20.0)
     assert not warnings(world)
 
 

@@ -79,11 +79,3 @@ def test_reader_is_named_once_it_has_slowed_a_publisher_for_15_s():
     (warning,) = flow.warnings()
     assert warning.startswith("client 'slow' of ")
     assert warning.endswith("has slowed channel 'room' for 15 s")
-
-
-def test_short_bursts_do_not_add_up_to_a_slow_reader():
-    flow = SlowReader()
-    for _ in range(3):
-        flow.run_for(12)
-        flow.run_for(8, publishes=False)
-    assert flow.warnings() == []

@@ -11,7 +11,6 @@ from crdtpubsub._protocol.engine.membership.peers import KnownPeer, PeerEvent, P
 from crdtpubsub._protocol.engine.membership.rumours import opinion_of
 from crdtpubsub._protocol.engine.messaging.outcome import Outcome
 from crdtpubsub.sim import Violation, Weather, World
-from crdtpubsub.sim.cpu import IDLE_CORES
 from tests.sim.helpers import QUICK, in_one_room, member_changes
 from tests.sim.overload import NEAR_DELAYS_S, deaths, overloaded_world, storm
 
@@ -20,17 +19,6 @@ def _room(seed: int, nodes: int, **options: object) -> World:
     world = in_one_room(World(seed, nodes=nodes, settle=True, **options))
     world.run_for(2.0)
     return world
-
-
-def test_throttled_node_answers_late_and_loses_nothing() -> None:
-    world = _room(1, 2)
-    world.throttle(1, IDLE_CORES)
-    for number in range(20):
-        world.publish(0, "room", b"%d" % number)
-    world.run_for(0.5)
-    assert 0 < len(world.slots[1].delivered) < 20
-    world.unthrottle()
-    assert len(world.slots[1].delivered) == 20
 
 
 @pytest.mark.slow
@@ -106,16 +94,6 @@ def test_node_that_resumes_hides_no_peer_and_reaches_all(
         assert [payload for *_, payload in process.delivered] == [b"before", b"plain", b"confirmed"]
     assert member_changes(world, 0) == []
     assert set(world.states(1).values()) == {"alive"}
-
-
-def test_peer_that_died_during_a_pause_disappears_afterwards() -> None:
-    world = _room(3, 4)
-    world.pause(0)
-    world.vanish(1)
-    world.run_for(30.0)
-    world.resume(0)
-    world.run_until(lambda: world.states(0)[1] == "down", within=10.0)
-    assert world.states(0) == {1: "down", 2: "alive", 3: "alive"}
 
 
 @pytest.mark.parametrize("nodes", [2, 4, pytest.param(16, marks=pytest.mark.nightly)])

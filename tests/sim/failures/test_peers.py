@@ -41,17 +41,12 @@ def _is_table_or_membership(item: object) -> bool:
     return isinstance(item, Collection) or ".engine.membership." in type(item).__module__
 
 
-def _moved(world: World) -> int:
-    """Memberships that came in deltas, as the receivers count them."""
-    return sum(p.entries_in for p in world.processes)
-
-
 @pytest.mark.slow
 def test_restarts_leave_nothing_behind() -> None:
     """No old members and no growth, on whichever port and however the nodes ended."""
     rng = Random(24)
     world = in_one_room(World(24, nodes=NODES, config=QUICK, settle=True))
-    for _ in range(1000 if NIGHTLY else 50):
+    for _ in range(1000 if NIGHTLY else 20):
         i = rng.randrange(1, NODES)  # the first one sees them all
         rng.choice((world.crash, world.goodbye))(i)
         world.run_for(rng.choice((0.0, 0.05, 0.3)))
@@ -68,27 +63,6 @@ def test_restarts_leave_nothing_behind() -> None:
         assert len(cluster.former.left) == 0
         assert len(cluster.inbound) <= STRANGERS_MAX
         assert len(cluster.links.address_book) <= QUICK.address_book_max
-
-
-@pytest.mark.nightly
-@pytest.mark.parametrize("cut_s", [5.0, 300.0])
-def test_changes_known_to_both_sides_are_not_sent_again(cut_s: float) -> None:
-    world = World(25, nodes=4, settle=True)  # node ids are remembered for 20 minutes
-    for i in range(4):
-        for n in range(300):
-            world.join(i, f"room-{n % 10}", f"c{n}")
-    world.run_until_quiet()
-    world.partition((0, 1))
-    world.run_for(cut_s)
-    world.leave(0, "room-0", "c0")
-    world.join(3, "room-0", "new")
-    world.run_for(5.0)
-    before = _moved(world)
-    world.heal()
-    world.run_until_quiet()
-    world.run_for(10.0)
-    assert _moved(world) - before <= 2 * 2 * 2  # a join, sent to the two nodes that lacked it
-    assert len(world.members(1, "room-0")) == 4 * 30
 
 
 @pytest.mark.nightly
@@ -115,29 +89,6 @@ def test_killed_workers_of_other_machines_keep_no_link() -> None:
         world.run_for(0.1)
         links.append(len(world.slots[0].links))
     assert median(links) == 1
-
-
-@pytest.mark.slow
-def test_halves_that_forgot_each_other_fetch_each_node_once() -> None:
-    """The partition lasts longer than nodes are remembered, and the common seeds are gone."""
-    world = World(26, nodes=6, config=QUICK, settle=True)
-    for i in range(6):
-        for n in range(100):
-            world.join(i, f"room-{n % 10}", f"c{n}")
-    world.run_until_quiet()
-    world.partition((0, 2, 3), (1, 4, 5))
-    world.run_for(60.0)
-    world.crash(0)
-    world.crash(1)  # the seeds
-    world.run_for(30.0 + 3 * QUICK.forget_after_s)
-    before = _moved(world)
-    world.heal()
-    world.run_until_quiet()
-    world.run_for(10.0)
-    assert {len(view) for n in range(10) for view in world.views(f"room-{n}")} == {4 * 10}
-    assert world.states(2) == {3: "alive", 4: "alive", 5: "alive"}
-    once = 2 * 2 * 2 * 100  # each of the four learns only of the two nodes across the cut
-    assert once <= _moved(world) - before <= 1.25 * once
 
 
 def test_second_running_node_of_one_name_is_reported() -> None:

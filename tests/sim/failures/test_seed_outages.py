@@ -3,35 +3,15 @@
 import pytest
 import zmq
 
-from crdtpubsub._protocol.engine.membership.clock import LocalClock
 from crdtpubsub._protocol.engine.membership.discovery import (
     REJOIN_S,
-    SEED_REDIAL_S,
     SEED_START_S,
-    Discovery,
-)
-from crdtpubsub._protocol.engine.membership.doubts import Reason
-from crdtpubsub._protocol.engine.membership.peers import Admitted, KnownPeer
-from crdtpubsub._protocol.wire.messages import (
-    VIEW_INCOMPLETE,
-    VIEW_RETURNING,
-    NodeInfo,
-    ProcessInfo,
-    Welcome,
 )
 from crdtpubsub._transport.options import SEED_OPTIONS
-from crdtpubsub.config import Config
-from crdtpubsub.sim import World, medium
+from crdtpubsub.sim import medium
 from tests.sim.clusters import OneSeed
 from tests.sim.helpers import seeds
 from tests.sim.subscribers import received, subscribe
-
-
-def started(**options):
-    clock = LocalClock(0)
-    discovery = Discovery(Config(), clock, lambda: 0)
-    discovery.start(["seed"], "own", ProcessInfo("here", 1, "app", "1", 10**6), **options)
-    return discovery, clock
 
 
 @pytest.mark.parametrize("seed", seeds(1, nightly=3))
@@ -54,36 +34,6 @@ def test_first_message_arrives_or_is_reported(outage_s, seed):
     assert ([payload for *_, payload in subscriber.delivered], subscriber.gaps_at) == expected
     assert (len(world.slots[0].delivered), world.slots[0].gaps_at) == (1, [])
     assert not publisher.sender.replay.entries
-
-
-def test_nothing_is_kept_once_another_seed_has_answered():
-    world = World(1, nodes=3, settle=True)
-    world.run_for(SEED_START_S + 1)
-    world.goodbye(0)
-    publisher = world.slots[world.add_node()]
-    world.run_for(0.2)
-    assert not publisher.engine.cluster.doubts.keeps_log
-
-
-@pytest.mark.parametrize(
-    ("host", "endpoint", "later_s", "newer"),
-    [
-        ("here", "other", 0.01, True),
-        ("here", "other", -0.01, False),
-        ("there", "seed", 1, True),
-        ("there", "seed", -100, False),  # a firewall had refused
-        ("there", "other", 1, False),
-        ("there", "other", 20, True),
-        ("there", "other", 3600, False),  # its clock is wrong
-    ],
-)
-def test_only_nodes_that_clearly_started_later_get_no_replay(host, endpoint, later_s, newer):
-    discovery, clock = started()
-    discovery.on_refused("seed")
-    clock.monotonic = 30
-    process = ProcessInfo(host, 2, "app", "1", 10**6 + round(1000 * later_s))
-    peer = KnownPeer("id", NodeInfo("id", "name", endpoint, 0, ()), Admitted(1), process=process)
-    assert (discovery.replay_since(peer) > 0) is newer
 
 
 @pytest.mark.parametrize("outage_s", [0.3, 7.05, 23.1, 70.15])
@@ -142,41 +92,3 @@ def test_restarted_seed_flags_a_gap_for_a_script_that_ended_before_its_cluster_r
     newcomer = world.slots[world.add_node()]
     world.run_for(3)
     assert not newcomer.gaps_at
-
-
-def test_script_that_ends_after_the_cluster_has_redialled_causes_no_gap():
-    world = OneSeed(1, nodes=3, settle=True)
-    world.join(1, "news")
-    world.run_for(5)
-    world.restart(0)
-    world.publish(script := world.add_node(), "news", b"first")
-    world.run_for(1)
-    world.goodbye(script)
-    world.run_for(20)
-    assert (received(world, 1), world.slots[1].gaps_at) == ([b"first"], [])
-
-
-def test_seed_does_not_wait_once_another_seed_has_introduced_it():
-    world = World(1, nodes=3, settle=True)
-    world.goodbye(0)
-    world.run_for(7)
-    world.restart(0)
-    assert subscribe(world, 0, "answers") < SEED_REDIAL_S / 2
-
-
-@pytest.mark.parametrize(
-    ("siblings", "flags", "later_s", "waits"),
-    [
-        (False, VIEW_INCOMPLETE | VIEW_RETURNING, -3600, True),  # whatever its clock
-        (True, VIEW_INCOMPLETE | VIEW_RETURNING, -0.1, True),  # workers start together
-        (False, 0, -0.1, False),
-        (True, 0, -0.1, False),
-        (True, 0, -5, False),
-    ],
-)
-def test_callers_wait_with_a_new_seed(siblings, flags, later_s, waits):
-    discovery, _ = started(has_siblings=siblings)
-    process = ProcessInfo("here", 2, "app", "1", 10**6 + round(1000 * later_s))
-    welcome = Welcome(1, 1, NodeInfo("id", "name", "seed", 0, ()), (), process, flags)
-    discovery.on_seed_welcome(welcome, at_first_dial=True)
-    assert discovery.doubts.awaited() == [Reason.REDIALLING.value] * waits

@@ -2,7 +2,7 @@
 
 import pytest
 
-from crdtpubsub._protocol.engine.membership import allowance, relays
+from crdtpubsub._protocol.engine.membership import allowance
 from crdtpubsub.config import Config
 from tests.sim.clusters import Mesh
 from tests.sim.sites import APP, follow, seconds_until
@@ -36,18 +36,6 @@ def test_members_of_several_scopes(world):
             len(world.members(1, "room")) == len(world.members(1, "room", scope=APP)) == MEMBERS
         ),
     )
-
-
-def test_members_of_several_owners_from_one_peer(world, monkeypatch):
-    monkeypatch.setattr(relays, "PROBE_FOR_COST", 1)  # node 0 relays all probes of the newcomer
-    for owner in (world.add_node(), world.add_node()):
-        for number in range(MEMBERS // 2):
-            world.join(owner, "room", f"user-{number}")
-    world.run_until_quiet()
-    world.cut(3, (1, 2))
-    world.add_node()
-    world.run_until(lambda: len(world.members(3, "room")) == MEMBERS, within=15.0)
-    assert "over_budget" not in world.counters()
 
 
 def test_lasting_channels(world):

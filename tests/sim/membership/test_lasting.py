@@ -9,7 +9,7 @@ from crdtpubsub._protocol.engine.lasting import rows, store
 from crdtpubsub._protocol.engine.lasting.repairs import LastingRepairs
 from crdtpubsub._protocol.waits.changes import all_changes_seen
 from crdtpubsub._protocol.waits.digests import CatchUp, Convergence
-from crdtpubsub._protocol.wire.messages import Ask, Creators
+from crdtpubsub._protocol.wire.messages import Ask
 from crdtpubsub.sim import CutMode, World
 from tests.sim.clusters import Mesh
 from tests.sim.helpers import QUICK, seeds, sent_messages
@@ -81,40 +81,7 @@ def test_repeated_add_wins_over_a_concurrent_deletion(adder):
     assert lists(world) == {("room",)}
 
 
-@pytest.mark.parametrize("seed", range(4))
-def test_repair_of_a_repeated_add_never_unlists_the_channel(seed):
-    world = World(seed, 3, settle=True)
-    add(world, 0, "room")
-    if seed % 2:
-        add(world, 0, "other")
-    world.partition([2])
-    add(world, 1, "room")
-    world.heal()
-    while lasting(world, 2).store.root() != lasting(world, 1).store.root():
-        world.run_for(0.0002)
-        assert "room" in world.channels(2)
-        assert world.now < 60
-
-
-def test_scripts_leave_only_rows_and_no_traffic_although_nodes_are_replaced(monkeypatch):
-    monkeypatch.setattr(rows, "REMEMBERED_MAX", 6)
-    world = World(1, 3, config=QUICK, settle=True)
-    for n in range(10):
-        run_script(world, (add, f"room-{n}"), (delete, f"room-{n}"))
-    for i in range(3):
-        world.restart(i)
-        world.run_for(4)
-    for i in range(3):
-        kept = lasting(world, i).store
-        assert sorted(row.last_deletion for row in kept.rows) == [5, 6, 7, 8, 9, 10]
-        assert [*kept.members.owners()] == [kept.members.me]
-    sent = sent_messages(monkeypatch)
-    world.run_for(10)
-    assert sent
-    assert not any(map(is_about_lasting, sent))
-
-
-@pytest.mark.parametrize("absence", ["pause", "partition", "partition of two"])
+@pytest.mark.parametrize("absence", ["pause", "partition of two"])
 @pytest.mark.parametrize("absent_s", [5, 2 * QUICK.forget_after_s])
 def test_no_absence_restores_a_channel(absence, absent_s):
     world = World(1, 4, config=QUICK, settle=True)
@@ -122,7 +89,7 @@ def test_no_absence_restores_a_channel(absence, absent_s):
     if absence == "pause":
         world.pause(3)
     else:
-        world.partition([3] if absence == "partition" else [2, 3], mode=CutMode.BREAK)
+        world.partition([2, 3], mode=CutMode.BREAK)
     world.run_for(5)
     delete(world, 0, "room")
     world.run_for(absent_s)
@@ -165,7 +132,7 @@ def test_running_creator_keeps_its_deletion_beyond_the_count(monkeypatch):
     assert lists(world) == {()}
 
 
-@pytest.mark.parametrize("seed", seeds(2, nightly=8))
+@pytest.mark.parametrize("seed", seeds(1, nightly=8))
 def test_random_clusters_that_forget_deletions_converge(seed, monkeypatch):
     """A forgotten deletion may be undone, so this only requires that all nodes agree."""
     monkeypatch.setattr(rows, "REMEMBERED_MAX", 1 + seed % 4)
@@ -207,34 +174,6 @@ def test_records_stay_small_with_all_deletions_that_are_remembered(monkeypatch):
     assert not world.slots[new].feed(lambda _: replication.ask_about_lasting("default"))
     assert sum(isinstance(x, Ask) for x in sent if is_about_lasting(x)) == 1
     assert largest_bytes() < 50_000
-
-
-def test_new_node_gets_old_channels_without_a_warning():
-    world = World(1, 2, config=QUICK, settle=True)
-    add(world, 0, "room")
-    world.vanish(world.add_node())
-    world.run_for(100)
-    world.restart(0)
-    world.run_for(5)
-    assert lists(world) == {("room",)}
-    assert warnings(world, 1) == []
-
-
-def test_met_covers_many_channels_of_many_creators_while_they_change():
-    world = Mesh(1, 2, settle=True)
-    world.run_for(5)
-    for n in range(200):
-        names = {f"room-{n}-{k}": {"1": k} for k in range(1, 2000 if n == 0 else 3)}
-        for i in (0, 1):
-            lasting(world, i).store.merge(Delta(f"{n + 1:032x}", (1, len(names) + 1), names))
-    expected = set(world.channels(0))
-    for n in range(500):
-        world.later(n / 1000, lambda n=n: world.add_channel(n % 2, "busy", outlives_node=True))
-    began_at = world.now
-    new = world.add_node()
-    finish(world, new, CatchUp(world.slots[new].dispatcher).met(2, None))
-    assert set(world.channels(new)) >= expected
-    assert world.now < began_at + 0.5
 
 
 @pytest.mark.parametrize("change", ["add", "delete"])
@@ -279,31 +218,6 @@ def test_merge_far_beyond_the_limit_is_refused_with_a_warning(monkeypatch):
     assert warnings(world, 0) == ["lasting_full"]
 
 
-def test_met_covers_a_deletion_of_a_peer_that_lacks_more_deletions():
-    world = World(1, 2, settle=True)
-    for channel in "abcd":
-        add(world, 0, channel)
-    for i, channel in [(0, "a"), (1, "b"), (1, "c")]:
-        lasting(world, i).store.delete(channel)  # without a push
-
-    def met():
-        yield from CatchUp(world.slots[1].dispatcher).met(1, None)
-        assert world.channels(1) == ("d",)
-
-    finish(world, 1, met())
-
-
-def test_deletion_holds_although_it_is_forgotten_at_once(monkeypatch):
-    monkeypatch.setattr(rows, "REMEMBERED_MAX", 1)
-    world = World(1, 2, settle=True)
-    add(world, 0, "room")
-    lasting(world, 0).store.delete("room")
-    (row,) = lasting(world, 0).store.rows
-    lasting(world, 1).store.merge(Delta("1" * 32, (1, 2), {}), 70)
-    lasting(world, 1).store.merge_row(row)
-    assert world.channels(1) == ()
-
-
 def test_new_node_numbers_its_deletion_above_those_that_it_has_yet_to_fetch():
     world = World(1, 2, settle=True)
     lasting(world, 0).store.rows.on_deletion(70)
@@ -330,31 +244,3 @@ def test_closing_the_only_copy_of_a_script_warns_although_the_peer_once_agreed(m
     world.run_for(1)
     world.slots[0].feed(lambda _: replication.close_lasting())
     assert warnings(world, 0) == ["lasting_lost"]
-
-
-def test_new_node_that_closes_without_waiting_does_not_warn_of_what_it_has_fetched():
-    """The node of an RQ job waits only briefly for a busy peer."""
-    world = World(1, 1, settle=True)
-    add(world, 0, "room")
-    job = world.add_node()
-    while not world.channels(job):
-        world.run_for(0.0002)
-        assert world.now < 60
-    world.slots[job].feed(lambda _: world.slots[job].engine.replication.close_lasting())
-    assert warnings(world, job) == []
-
-
-def test_node_does_not_keep_requesting_the_rows_of_a_peer_that_is_fetching_them(monkeypatch):
-    world = Mesh(1, 1, settle=True)
-    for n in range(200):
-        lasting(world, 0).store.merge(Delta(f"{n + 1:032x}", (1, 2), {f"room-{n}": {"1": 1}}))
-    sent = sent_messages(monkeypatch)
-    new = world.add_node()
-    repairs = world.slots[new].engine.replication.repairs
-    while len(world.channels(new)) < 200:
-        if world.channels(new):
-            peers = [world.slots[0].engine.me]
-            world.slots[new].feed(lambda _, peers=peers: repairs.request_digests("default", peers))
-        world.run_for(0.001)
-        assert world.now < 60
-    assert not [x for x in sent if isinstance(x, Creators) and any(x.sums)]

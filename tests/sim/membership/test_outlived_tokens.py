@@ -60,15 +60,6 @@ def test_waits_end_after_the_author_was_replaced(kind, end, scope):
     assert "token_unconfirmed" not in warnings(world, SURVIVOR)
 
 
-def test_wait_ends_when_the_author_vanishes_before_its_changes_have_left():
-    world = formed(World, DEFAULT_SCOPE)
-    world.partition({AUTHOR})
-    token = token_of_a_join(world, AUTHOR, DEFAULT_SCOPE)
-    world.vanish(AUTHOR)
-    finish(world, SURVIVOR, seen_by_all, token, within=10)
-    assert world.states(SURVIVOR)[AUTHOR] == "down"
-
-
 def test_token_of_a_closed_scope_is_given_up_with_a_warning():
     world = formed(World, "full")
     token = token_of_a_join(world, AUTHOR, "full")

@@ -297,8 +297,17 @@ PLANTS: Final[tuple[Plant, ...]] = (
     round_before_the_deltas,
 )
 
+COSTLY = (
+    version_ignored,
+    digest_without_the_sum,
+    foreign_process_is_final,
+    pull_mark_never_cleared,
+    indirect_peers_ignored,
+    live_purged_before_seen,
+)
 
-@pytest.mark.parametrize("plant", cases(zip(PLANTS), quick=PLANTS[:1]))
+
+@pytest.mark.parametrize("plant", cases(zip(PLANTS), quick=PLANTS[:1], nightly=COSTLY))
 def test_a_planted_bug_is_noticed(plant: Plant, pinned) -> None:
     pinned(plant, check_world)  # an assertion of the engine itself counts too
 

@@ -73,8 +73,14 @@ PLANTED = [
     (every_token_fits_into_its_message, TOO_EARLY),
 ]
 
+COSTLY = (
+    every_token_fits_into_its_message,
+    removal_enters_the_set_at_once,
+    no_barrier_in_the_replay_log,
+)
 
-@pytest.mark.parametrize(("plant", "failure"), cases(PLANTED))
+
+@pytest.mark.parametrize(("plant", "failure"), cases(PLANTED, nightly=COSTLY))
 def test_random_worlds_detect_a_planted_bug(plant, failure, pinned):
     run = partial(run_edges, programs=Moderation)
     pinned(plant, run, failure, seeds=range(1000), control=True)

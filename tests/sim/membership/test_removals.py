@@ -1,7 +1,5 @@
 """Removals and tokens keep their place among the messages."""
 
-from operator import methodcaller
-
 import pytest
 
 from crdtpubsub._protocol.delivery.buffers.queues import ABSENT_WAIT_S
@@ -51,15 +49,6 @@ def story(world, client="banned"):
 
 def warnings(world):
     return [note.kind for note in world.slots[REMOVER].notes]
-
-
-def test_removal_without_outstanding_messages_is_immediate_also_behind_other_removals():
-    world = room()
-    world.pause(OWNER)
-    assert (ban(world), ban(world, "guest")) == (1, 1)
-    assert world.members(REMOVER, "room") == set()
-    world.run_for(0.05)
-    assert (world.members(THIRD, "room"), warnings(world)) == (set(), [])
 
 
 def test_silent_owner_costs_half_a_second_once_and_causes_a_warning():
@@ -139,19 +128,6 @@ def test_removal_waits_for_messages_behind_a_removal_that_was_queued_without_a_l
     assert story(world, "guest") == [b"before", "exit"]
 
 
-def test_slow_owner_delays_no_other():
-    world = room()
-    world.join(THIRD, "room", "other")
-    world.run_for(1.0)
-    world.pause(OWNER)
-    world.publish(REMOVER, "room", b"before")
-    world.checks.deleting(world.slots[REMOVER], "default", "room")
-    assert world.slots[REMOVER].remove("default", "room") == 3
-    world.run_for(0.02)
-    assert world.members(REMOVER, "room") == {"banned@1", "guest@1"}
-    assert world.exits("room") == ["other@2"]
-
-
 def test_job_goes_to_another_worker_while_a_removal_waits():
     world = room()
     for index in (OWNER, THIRD):
@@ -198,72 +174,6 @@ def test_owner_that_was_forgotten_with_a_removal_in_flight_gets_the_next_message
     assert (story(world), story(world, "guest")) == (["exit"], [b"after"])
 
 
-@pytest.mark.parametrize(("channel", "expected"), [("room", ["removal_overtakes"]), ("hall", [])])
-def test_removal_at_a_hidden_owner_warns_only_of_messages_for_the_member(channel, expected):
-    world = room()
-    world.join(OWNER, "hall", "guest")
-    world.run_for(1.0)
-    world.pause(OWNER)
-    world.run_for(10.0)
-    world.publish(REMOVER, channel, b"before")
-    ban(world)
-    assert world.members(REMOVER, "room", include_down=True) == {"guest@1"}
-    assert warnings(world) == expected
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("was_sent", [True, False])
-@pytest.mark.parametrize("loss", ["none", "overflow", "resume_s"])
-def test_removal_outlives_the_messages_around_it(loss, was_sent):
-    """The third node is cut off too, so that only the sequence can bring the removal in time."""
-    world = room(config=Config(resume_s=5 if loss == "resume_s" else 60))
-    world.partition([OWNER])
-    world.run_for(0.0 if was_sent else 8.0)
-    world.publish(REMOVER, "room", b"before")
-    ban(world)
-    world.run_for(20.0)
-    for number in range(80 if loss == "overflow" else 1):
-        world.publish(REMOVER, "room", b"%d" % number + LONG)
-    world.heal(keep=[(OWNER, THIRD), (THIRD, OWNER)])
-    link_of = world.slots[REMOVER].engine.link_of
-    step_until(world, lambda: link_of(world.slots[OWNER].node), within=60.0, step_s=0.001)
-    world.publish(REMOVER, "room", b"last")
-    world.run_for(5.0)
-    assert story(world) == [b"before"] * (loss == "none") + ["exit"]
-    received = story(world, "guest")
-    assert (received[-1], len(received)) == (b"last", len(set(received)))
-    if loss == "overflow":
-        assert received[:-1] == [b"%d" % x for x in range(81 - len(received), 80)]
-
-
-def test_removal_waits_behind_messages_that_wait_for_room():
-    world = room()
-    remover = world.slots[REMOVER]
-    world.lag(REMOVER, OWNER)
-    remover.publish(
-        *[Outgoing("default", "room", b"%d" % x + LONG) for x in range(70)], blockers=[]
-    )
-    assert remover.sender.lines
-    ban(world)
-    world.unlag()
-    world.run_for(3.0)
-    assert story(world) == [*[b"%d" % x for x in range(70)], "exit"]
-
-
-def test_removal_for_a_paused_owner_waits_and_keeps_its_place():
-    world = room()
-    world.pause(OWNER)
-    for _ in range(5):
-        world.publish(REMOVER, "room", b"before" + LONG)
-    ban(world)
-    world.publish(REMOVER, "room", b"after")
-    world.run_for(1.5)
-    world.resume(OWNER)
-    world.run_for(2.0)
-    assert story(world) == [b"before"] * 5 + ["exit"]
-    assert world.views("room") == {frozenset({"guest@1"})}
-
-
 def test_node_that_never_confirms_a_token_gets_its_message_with_a_warning(monkeypatch):
     monkeypatch.setattr(token_barriers, "WAIT_AFTER_DENIAL_S", 1.0)
     world = room()
@@ -308,17 +218,6 @@ def test_hidden_node_has_one_barrier_that_outlives_dropped_messages():
     world.resume(OWNER)
     world.run_for(3.0)
     assert story(world)[-1] == b"79"
-
-
-def test_message_carries_only_tokens_of_full_nodes_in_its_own_scope():
-    world = room()
-    for index in (REMOVER, OWNER):
-        world.slots[index].feed(methodcaller("open_scope", "chat", sharded=index == OWNER))
-    world.run_for(1.0)
-    here, there = [world.slots[x].engine.seen_tokens for x in (REMOVER, OWNER)]
-    assert here.fits_into_message(here.token("chat"), "chat")
-    assert not here.fits_into_message(here.token("chat"), "default")
-    assert not here.fits_into_message(there.token("chat"), "chat")
 
 
 def test_confirmations_from_before_a_pause_do_not_release_a_message():

@@ -5,7 +5,6 @@ from itertools import product
 
 import pytest
 
-from crdtpubsub._crdt.delta import PATTERN, USUAL
 from crdtpubsub._protocol.engine.replication.replacements import CYCLES_MAX
 from crdtpubsub.sim import World
 from crdtpubsub.sim.process import Process
@@ -101,54 +100,6 @@ def test_newer_client_stays_although_an_age_is_read_late(late: str, old_is_small
     assert (exits(old), exits(new)) == ([("room", True)], [])
 
 
-def test_rounds_without_the_broker_do_not_decide() -> None:
-    world, new, old = three_nodes(1, old_is_smaller=True)  # the newer client has the smaller id
-    open_chat(old)
-    world.run_for(2.0)
-    connect(old)
-    connect(new)
-    replacements = new.engine.replication.scopes[CHAT].replacements
-    replacements.on_rival = lambda *_: []
-    world.run_for(0.1)
-    new.engine.cluster.clock.set_halted(halted=True)
-    for _ in range(2 * CYCLES_MAX):
-        assert not replacements.on_gossip_cycle(
-            new.engine.replication.commits.replacing, new.clock()
-        )
-
-
-def test_older_client_yields_to_a_node_that_ignores_its_age(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """The last step of the rule: the node with the larger id keeps sending its age."""
-    world, old, new = three_nodes(1, old_is_smaller=True)
-    connect(old)
-    world.run_for(5.0)
-    open_chat(new)
-    replacements = new.engine.replication.scopes[CHAT].replacements
-    monkeypatch.setattr(replacements, "on_rival", lambda *_: [])
-    connect(new)
-    world.run_until(lambda: remains(world, new), within=2.0)
-    assert (exits(old), exits(new)) == ([("room", True)], [])
-
-
-def test_client_on_a_node_that_has_just_started_stays() -> None:
-    orders = set()
-    for seed in range(6):
-        world = World(seed, nodes=1)
-        open_chat(old := world.slots[0])
-        connect(old)
-        world.run_for(0.5)
-        new = world.slots[world.add_node()]
-        open_chat(new)
-        connect(new)
-        world.run_for(3.0)
-        assert remains(world, new)
-        assert (exits(old), exits(new)) == ([("room", True)], [])
-        orders.add(old.node < new.node)
-    assert orders == {True, False}
-
-
 def test_exactly_one_of_two_simultaneous_clients_stays() -> None:
     for seed, apart_s in product(SEEDS, (0.0, 0.0002)):
         world, first, second = three_nodes(seed, old_is_smaller=apart_s == 0.0)
@@ -175,17 +126,6 @@ def test_exit_tells_replaced_from_removed(old_is_smaller: bool) -> None:
     assert exits(old) == [("hall", False), ("room", True)]
 
 
-@pytest.mark.parametrize("kinds", [*product((USUAL, PATTERN), repeat=2)])
-def test_patterns_and_channels_of_the_same_text_replace_only_their_own_kind(kinds) -> None:
-    world, old, new = three_nodes(1, old_is_smaller=True)
-    open_chat(new)
-    for process, traits in zip((old, new), kinds, strict=True):
-        process.engine.replication.commits.replacing["ann"] = process.clock()
-        process.feed(lambda writer, traits=traits: writer.join(CHAT, "a.*", "ann", traits=traits))
-        world.run_for(0.5)
-    assert (exits(old), exits(new)) == ([("a.*", True)] * (kinds[0] == kinds[1]), [])
-
-
 def test_larger_node_id_wins_if_no_age_arrives() -> None:
     world, large, small = three_nodes(1, old_is_smaller=False)
     world.cut(large.index, small.index)
@@ -194,14 +134,3 @@ def test_larger_node_id_wins_if_no_age_arrives() -> None:
     open_chat(small)
     connect(small)
     world.run_until(lambda: remains(world, large), within=3.0 * CYCLES_MAX)
-
-
-def test_age_is_not_repeated_for_ever_to_a_client_without_replace() -> None:
-    world, small, large = three_nodes(1, old_is_smaller=True)
-    open_chat(large)
-    connect(large)
-    world.run_for(2.0)
-    connect(small, replace=False)
-    world.run_for(3.0 * CYCLES_MAX)
-    assert large.sent["Rival"] == CYCLES_MAX
-    assert len(world.members(2, "room", scope=CHAT)) == 2

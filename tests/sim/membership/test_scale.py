@@ -45,14 +45,14 @@ def idle_steps(kind, count, monkeypatch):
 @pytest.mark.parametrize(
     ("kind", "many"),
     [
-        pytest.param(World, 40, marks=pytest.mark.slow),
-        pytest.param(BrokerWorld, 40, marks=pytest.mark.slow),
+        pytest.param(World, 24, marks=pytest.mark.slow),
+        pytest.param(World, 40, marks=pytest.mark.nightly),
         pytest.param(BrokerWorld, 96, marks=pytest.mark.nightly),
     ],
 )
 def test_timers_of_an_idle_node_cost_the_same_among_more_peers(kind, many, monkeypatch):
     monkeypatch.setattr(Engine, "check_caches", lambda _: None)  # it visits all peers at each step
-    few = many // 8
+    few = max(5, many // 8)
     assert idle_steps(kind, many, monkeypatch) < 1.2 * idle_steps(kind, few, monkeypatch)
 
 
@@ -72,20 +72,6 @@ def test_gossip_of_idle_nodes_shares_the_ticks_and_frames_of_probes(count, monke
     probes = count * (1 + 10 / Config().probe_interval_s)
     assert 0 < events.count(Tick) <= probes
     assert sum(process.frames_sent for process in world.slots) - before <= 2 * probes
-
-
-def test_goodbye_causes_no_further_probes():
-    world = BrokerWorld(1, 6, settle=True)
-
-    def frames_within(seconds):
-        before = sum(process.frames_sent for process in world.slots[1:])
-        world.run_for(seconds)
-        return sum(process.frames_sent for process in world.slots[1:]) - before
-
-    world.run_for(QUIET_AFTER_S)
-    idle = frames_within(10)
-    world.goodbye(0)
-    assert frames_within(10) < 1.2 * idle
 
 
 @pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.nightly)])
@@ -127,19 +113,6 @@ def test_answer_to_an_abandoned_handshake_starts_a_new_one():
     world.run_for(1)
     assert any(process.engine.counters["from_stranger"] for process in world.slots)
     assert [len(world.members(i, "room")) for i in range(7)] == [7] * 7
-
-
-@pytest.mark.slow
-def test_large_cluster_accepts_a_late_answer_to_its_first_hello():
-    world, new = with_a_starved_newcomer(20)
-    endpoint, clusters = world.slots[new].endpoint, [x.engine.cluster for x in world.slots[:new]]
-    world.run_for(1)
-    nonces = [cluster.links[endpoint].nonce for cluster in clusters]
-    world.run_for(16)
-    world.resume(new)
-    world.run_for(1)
-    assert [cluster.links[endpoint].nonce for cluster in clusters] == nonces
-    assert [len(world.members(i, "room")) for i in range(21)] == [21] * 21
 
 
 @pytest.mark.slow

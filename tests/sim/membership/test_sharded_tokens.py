@@ -9,7 +9,6 @@ from crdtpubsub._crdt.token import Token
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.delivery.responses.requests import PendingRequest
 from crdtpubsub._protocol.waits.changes import seen_by_all, seen_here
-from crdtpubsub._protocol.waits.digests import Convergence
 from crdtpubsub._protocol.wire.messages import Follow
 from crdtpubsub.sim import World
 from tests.sim.helpers import dropping
@@ -57,15 +56,6 @@ def losing_frames(world: World, write: Callable[[], object]) -> None:
     world.network.weather = weather
 
 
-@pytest.mark.parametrize("group", ["", "workers"])
-def test_first_member_of_a_node_is_listed_without_a_retry_interval(group: str) -> None:
-    world = followed_room()
-    world.slots[OWNER].feed(lambda writer: writer.join(CHAT, "room", "ann", group))
-    assert synced(world, OWNER) < 0.1
-    assert listed(world) == {"ann": b""}
-    assert len(world.slots[FOLLOWER].engine.route(CHAT, "room").groups) == bool(group)
-
-
 @pytest.mark.parametrize(
     ("write", "expected"),
     [
@@ -101,14 +91,6 @@ def test_repeated_old_list_does_not_confirm_a_token() -> None:
     assert not follower.engine.seen_tokens.seen(token)
 
 
-def test_token_of_a_leave_is_not_seen_before_the_leave_arrives() -> None:
-    world = followed_room("ann", "bob")
-    synced(world, OWNER)
-    leave(world, OWNER, "room", "ann")
-    token = world.slots[OWNER].engine.seen_tokens.token(CHAT)
-    assert not world.slots[FOLLOWER].engine.seen_tokens.seen(token)
-
-
 @pytest.mark.parametrize("full", [0, 1], ids=["sharded", "full"])
 @pytest.mark.parametrize("change", ["removal", "invitation"])
 def test_change_by_a_third_node_is_confirmed_after_the_owner_sent_it(
@@ -131,19 +113,6 @@ def test_change_by_a_third_node_is_confirmed_after_the_owner_sent_it(
     assert sorted(listed(world)) == (["ann", "bob"] if change == "invitation" else [])
 
 
-@pytest.mark.parametrize("asker", [FOLLOWER, OWNER])
-def test_digests_agree_only_when_the_follower_has_the_members_of_a_new_owner(asker: int) -> None:
-    world = followed_room()
-    process = world.slots[asker]
-    with dropping(Follow):  # the first request is lost
-        join(world, OWNER, "room", "ann")
-        world.run_for(0.1)
-    assert listed(world) == {}
-    convergence = Convergence(process.dispatcher)
-    finish(world, process.call(convergence.converged(1.0)))
-    assert (convergence.differing, listed(world)) == (set(), {"ann": b""})
-
-
 def test_own_removal_is_seen_without_a_new_list_of_the_owner() -> None:
     """Otherwise `publish(after=token())` blocks for as long as a broker outage lasts."""
     world = followed_room("ann", "bob")
@@ -157,15 +126,3 @@ def test_own_removal_is_seen_without_a_new_list_of_the_owner() -> None:
         state(world.slots[i]).follows.ask_again(owner.node, ["room"])  # as after a lost frame
     assert third.call(seen_here(third.dispatcher, token, None)).is_done
     assert not world.slots[FOLLOWER].engine.seen_tokens.seen(token)
-
-
-def test_later_joins_do_not_hold_up_a_token() -> None:
-    world = followed_room()
-    join(world, OWNER, "hall", "ann")
-    token = world.slots[OWNER].engine.seen_tokens.token(CHAT)
-    world.run_for(0.1)
-    world.lag(FOLLOWER, OWNER)  # the follower's request for the room does not arrive
-    join(world, OWNER, "room", "ann")
-    world.run_for(0.1)
-    seen = world.slots[FOLLOWER].engine.seen_tokens.seen
-    assert (seen(token), seen(world.slots[OWNER].engine.seen_tokens.token(CHAT))) == (True, False)

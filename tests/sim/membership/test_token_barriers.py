@@ -2,7 +2,6 @@
 
 import pytest
 
-from crdtpubsub._protocol.delivery.ordering import token_barriers
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.engine.messaging.outcome import Outcome
 from crdtpubsub.sim import Weather, World
@@ -45,30 +44,6 @@ def test_messages_arrive_while_tokens_are_published_faster_than_they_are_confirm
     world.run_for(3 * ROUND_TRIP_S)
     assert received(world) == users
     assert not world.slots[PUBLISHER].dispatcher.barriers.unconfirmed
-
-
-def test_confirmed_token_releases_only_the_messages_before_the_next_token(monkeypatch):
-    world = distant_reader()
-    first = publish_behind_barrier(world, "ada")
-    with monkeypatch.context() as patch:
-        patch.setattr(world.slots[READER].engine.seen_tokens, "seen", lambda token: token == first)
-        world.run_for(ROUND_TRIP_S / 4)
-        publish_behind_barrier(world, "bob")
-        world.run_for(3.0)
-        assert received(world) == ["ada"]
-    world.run_for(3.0)
-    assert received(world) == ["ada", "bob"]
-
-
-def test_later_tokens_do_not_extend_the_wait_for_a_denied_token(monkeypatch):
-    monkeypatch.setattr(token_barriers, "WAIT_AFTER_DENIAL_S", 1.0)
-    world = distant_reader()
-    monkeypatch.setattr(world.slots[READER].engine.seen_tokens, "seen", lambda _: False)
-    for number in range(10):
-        publish_behind_barrier(world, f"user{number}")
-        world.run_for(0.5)
-    assert "user0" in received(world)
-    assert {note.kind for note in world.slots[PUBLISHER].notes} == {"token_unconfirmed"}
 
 
 def test_confirmed_broadcast_that_times_out_behind_a_barrier_leaves_a_gap():

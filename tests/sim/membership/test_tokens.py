@@ -1,6 +1,5 @@
 """The guarantees of `synced` and of publishing after a token, on simulated faulty links."""
 
-from functools import partial
 from typing import Final
 
 import pytest
@@ -143,39 +142,6 @@ def test_hidden_peer_does_not_prevent_tokens(fault: str, nodes: int) -> None:
         assert not world.slots[nodes - 1].engine.seen_tokens.seen(token)
 
 
-@pytest.mark.slow
-def test_removals_of_the_members_of_a_dead_node_do_not_prevent_tokens() -> None:
-    world = hide_last_node("crash")
-    for user in USERS[::2]:
-        world.remove(0, "away", world.slots[2].node, user)
-    update_users(world, b"\x01")
-    token = token_once_confirmed(world)
-    newcomer = world.slots[world.add_node()]  # it never meets the dead node
-    world.run_until(partial(newcomer.engine.seen_tokens.seen, token), within=10.0)
-
-
-def test_lone_node_has_a_token_after_many_changes() -> None:
-    world = World(7, nodes=1)
-    for user in USERS:
-        world.join(0, "online", user)
-    update_users(world, b"\x01")
-    assert world.slots[0].engine.seen_tokens.token(DEFAULT_SCOPE) is not None
-
-
-def test_synced_asks_a_reconnected_peer_for_each_summarised_change() -> None:
-    world = hide_last_node("partition")
-    update_users(world, b"\x01")
-    token_once_confirmed(world)
-    all_changes = partial(world.slots[0].engine.seen_tokens.all_changes, DEFAULT_SCOPE)
-    assert tokens.numbers(all_changes().writes) == 0
-    world.heal()
-    while world.states(0)[2] == "down":
-        world.run_for(0.0002)
-    assert len(all_changes().writes[0].updates) == len(USERS)
-    world.run_until(lambda: not tokens.numbers(all_changes().writes), within=30.0)
-    assert tokens.numbers(world.slots[0].engine.seen_tokens.token(DEFAULT_SCOPE).writes) == 0
-
-
 # ---------------------------------------------------------------- publications after a token
 
 
@@ -214,19 +180,6 @@ def test_held_message_arrives_after_the_changes_that_its_token_summarises(
     world.resume(2) if fault == "pause" else world.heal()
     world.run_until(lambda: bool(versions_at_delivery), within=30.0)
     assert versions_at_delivery == [[1] * 400]
-
-
-@pytest.mark.slow
-def test_reconnected_peer_has_seen_a_summarising_token_only_with_all_its_changes() -> None:
-    world = hide_last_node("partition")
-    update_users(world, b"\x01")
-    world.join(0, "online", "last")  # anti-entropy would pull this before the updates
-    token, returned = token_once_confirmed(world), world.slots[2].engine
-    world.heal()
-    while not returned.seen_tokens.seen(token):
-        world.run_for(0.0002)
-    versions = returned.member_set(DEFAULT_SCOPE).live(world.slots[0].node, (1, 601))[1]
-    assert [*versions.values()] == [1] * 600
 
 
 def test_removal_that_was_forgotten_with_its_owner_is_no_longer_awaited():

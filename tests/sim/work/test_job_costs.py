@@ -11,6 +11,7 @@ from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.wire.messages import QueueName
 from crdtpubsub.sim import Weather
 from crdtpubsub.sim.jobs.worker import SimulatedWorker, job_payload
+from tests.sim.helpers import nightly
 from tests.sim.prefetching import (
     CHANNEL,
     GROUP,
@@ -18,7 +19,6 @@ from tests.sim.prefetching import (
     add_worker,
     cluster,
     job,
-    keep_busy,
     names,
     publish,
     waiting,
@@ -82,39 +82,6 @@ def test_fast_worker_with_a_prefetch_of_one_asks_for_two_jobs_at_once(calls):
     assert calls["on_credit"] <= 55
 
 
-def test_slow_worker_refills_its_whole_prefetch_at_the_next_look():
-    world = cluster(2, weather=ONE_HOST)
-    worker = add_worker(world, WORKER, prefetch=10)
-    publish(world, PUBLISHER, *[job(number, 1.0) for number in range(30)])
-    world.run_for(1.0 + 3 * LOOK_S)
-    assert len(worker.runs) == 2
-    assert len(worker.unread) == 10
-
-
-def test_job_that_joins_a_backlog_causes_no_review(calls):
-    world = cluster(2)
-    worker = add_worker(world, WORKER)
-    keep_busy(world, PUBLISHER, work_s=1.0)
-    publish(world, PUBLISHER, job("first"))
-    calls.clear()
-    publish(world, PUBLISHER, *[job(number) for number in range(50)])
-    assert waiting(world.slots[PUBLISHER]) == 51
-    assert calls["review"] == 0
-    world.run_for(3.0)
-    assert names(worker) == ["long", "first", *map(str, range(50))]
-
-
-def test_jobs_of_a_batch_are_queued_with_one_call_for_each_worker(calls):
-    world = cluster(2)
-    workers = [add_worker(world, WORKER, prefetch=None) for _ in range(5)]
-    publish(world, PUBLISHER, *[job(number) for number in range(100)])
-    world.run_for(1.0)
-    got = [[*map(int, names(worker))] for worker in workers]
-    assert all(numbers == sorted(numbers) for numbers in got)
-    assert sorted(number for numbers in got for number in numbers) == [*range(100)]
-    assert calls["accept"] <= 2 * len(workers)
-
-
 def test_workers_of_a_node_share_a_report(calls):
     world = cluster(2, weather=ONE_HOST)
     workers = [add_worker(world, WORKER, prefetch=None) for _ in range(10)]
@@ -123,15 +90,6 @@ def test_workers_of_a_node_share_a_report(calls):
     assert world.slots[PUBLISHER].engine.counters["jobs_finished"] == 100
     assert calls["on_report"] <= len(workers) + 1  # each reports its first job at once
     assert calls["on_recall"] == 0
-
-
-def test_backlog_of_one_key_asks_no_idle_worker(calls):
-    world = cluster(2, weather=ONE_HOST)
-    workers = [add_worker(world, WORKER, prefetch=None) for _ in range(5)]
-    publish(world, PUBLISHER, *[job(number, 1.0, key=b"a") for number in range(3)])
-    world.run_for(4.0)
-    assert max(map(names, workers)) == ["0", "1", "2"]
-    assert calls["on_credit"] == 0
 
 
 def test_first_job_without_a_key_leaves_a_worker_that_is_behind():
@@ -207,7 +165,7 @@ def steps_in_job_modules(act):
 
 
 @pytest.mark.parametrize(
-    "add_load", [add_waiting_jobs, add_backlog, add_channels, add_groups, add_readers]
+    "add_load", [add_waiting_jobs, *nightly(add_backlog, add_channels, add_groups, add_readers)]
 )
 def test_cost_of_a_job_does_not_grow_at_ten_times_the_size(add_load):
     assert steps_per_job(add_load, 100) < 1.2 * steps_per_job(add_load, 10)

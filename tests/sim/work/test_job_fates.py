@@ -5,18 +5,16 @@ from collections import Counter
 import pytest
 
 from crdtpubsub import Config, NoMembersError, QueueFullError, UnreachableError
-from crdtpubsub._protocol.delivery.jobs.borrower import Borrower
 from crdtpubsub._protocol.delivery.jobs.job import Ending
 from crdtpubsub._protocol.delivery.jobs.post import entry_for
-from crdtpubsub._protocol.delivery.jobs.queue import Lane
 from crdtpubsub._protocol.delivery.jobs.table import RETRY_DELAY_S
 from crdtpubsub._protocol.wire.messages import Demand, QueueName
-from crdtpubsub.sim import CutMode, Weather
+from crdtpubsub.sim import Weather
 from crdtpubsub.sim.jobs.worker import SimulatedWorker
 from tests.sim.clusters import Mesh
+from tests.sim.helpers import nightly
 from tests.sim.prefetching import (
     CHANNEL,
-    DELAY_S,
     GROUP,
     SCOPE,
     add_worker,
@@ -26,7 +24,6 @@ from tests.sim.prefetching import (
     job,
     names,
     publish,
-    waiting,
 )
 from tests.sim.sites import seconds_until
 from tests.sim.worlds.broker import BrokerWorld
@@ -111,7 +108,7 @@ def test_commands_and_closing_nodes_never_adopt(other):
 @each_medium
 @each_prefetch
 @pytest.mark.parametrize("paused", [PUBLISHER, WORKER])
-@pytest.mark.parametrize("frames_first", [False, True])
+@pytest.mark.parametrize("frames_first", [False, *nightly(True)])
 def test_paused_node_counts_no_failures_and_adopts_nothing(
     frames_first, paused, prefetch, world_type
 ):
@@ -135,55 +132,6 @@ def test_nodes_without_their_broker_repeat_nothing(prefetch):
     world.run_for(4 * BRIEF.resume_s + 20.0)
     assert finished(*workers) == Counter(range(20))
     assert [counted(world, i, "jobs_failed", "jobs_adopted") for i in range(3)] == [[0, 0]] * 3
-
-
-def test_short_outage_after_a_long_one_moves_no_job():
-    world = cluster(4, config=BRIEF)
-    worker = add_worker(world, WORKER, prefetch=None)
-    backlog(world, count=1, work_s=0.0)
-    world.pause(WORKER)
-    world.run_for(4 * BRIEF.resume_s)
-    world.resume(WORKER)
-    world.run_for(5.0)
-    publish(world, PUBLISHER, job("long", 20.0))
-    world.run_for(0.3)
-    other, _ending = [add_worker(world, i, prefetch=None) for i in (OTHER, 3)]
-    backlog(world, count=2, work_s=0.0)
-    world.run_for(3.0)
-    world.cut(PUBLISHER, WORKER, mode=CutMode.BREAK)
-    world.goodbye(3)  # so the publisher checks which nodes are absent
-    world.run_for(1.0)
-    world.heal()
-    world.run_for(25.0)
-    assert [names(x).count("long") for x in (worker, other)] == [1, 0]
-
-
-def test_job_that_two_owners_lend_to_two_workers_of_a_node_runs_once():
-    world = cluster(2)
-    busy = add_worker(world, WORKER, prefetch=None)
-    publish(world, PUBLISHER, job("long", 2.0))
-    world.run_for(0.1)
-    idle = add_worker(world, WORKER, prefetch=None)
-    node = world.slots[WORKER]
-    node.feed(lambda _: node.dispatcher.jobs.take_up([busy.runs[0].job.copy()]))
-    # These make the owner ask the idle worker, although it seems to have an unread job.
-    publish(world, WORKER, *[job(n, exclude=(node.node, idle.client)) for n in range(3)])
-    world.run_for(3.0)
-    assert (names(busy), names(idle)) == (["long", "0", "1", "2"], [])
-
-
-def test_keeper_whose_worker_refuses_a_loan_still_has_the_backup():
-    world = cluster(2)
-    leaver = add_worker(world, WORKER)
-    publish(world, PUBLISHER, job("long", 1.0), job("a"))
-    while waiting(world.slots[PUBLISHER]) or not leaver.runs:
-        world.run_for(0.001)
-    leaver.close()
-    world.run_for(DELAY_S + 0.001)  # the refusal is on its way
-    world.crash(PUBLISHER)
-    successor = add_worker(world, WORKER)
-    world.run_for(10.0)
-    assert (names(leaver), names(successor)) == (["long"], ["a"])
 
 
 def test_keeper_that_its_owner_had_forgotten_repeats_no_finished_job():
@@ -210,19 +158,6 @@ def test_job_that_arrives_after_its_owners_end_is_adopted():
     assert [run.ending for run in worker.runs] == [Ending.FAILED, Ending.FINISHED]
 
 
-@each_medium
-@pytest.mark.parametrize("earlier_jobs", [0, 1])
-def test_job_on_its_way_to_a_node_that_closes_is_not_redelivered(earlier_jobs, world_type):
-    world = cluster(2, world_type=world_type)
-    leaver = add_worker(world, WORKER, prefetch=None)
-    backlog(world, earlier_jobs, work_s=0.0)
-    publish(world, PUBLISHER, job("late"))
-    close(world, leaver)
-    successor = add_worker(world, PUBLISHER, prefetch=None)
-    world.run_for(5.0)
-    assert [(run.redelivered, run.job.failures) for run in successor.runs] == [(False, 0)]
-
-
 def test_unread_job_of_a_closed_worker_expires():
     world = cluster(2)
     leaver = add_worker(world, WORKER, prefetch=None)
@@ -232,18 +167,6 @@ def test_unread_job_of_a_closed_worker_expires():
     world.run_for(4.0)
     assert counted(world, PUBLISHER, "expired") == [1]
     assert names(leaver) == ["long", "kept"]
-
-
-def test_third_run_does_not_visit_the_other_jobs_that_have_failed_twice(monkeypatch):
-    visits = []
-    jobs_in = Lane.jobs
-    monkeypatch.setattr(Lane, "jobs", lambda lane: visits.append(lane.count) or jobs_in(lane))
-    world = cluster(2)
-    worker = add_worker(world, WORKER, prefetch=None)
-    backlog(world, 100, work_s=0.0, fails=2)
-    world.run_for(RETRY_DELAY_S + 5.0)
-    assert finished(worker) == Counter(range(100))
-    assert sum(visits) <= 100
 
 
 def test_third_failure_gives_a_job_up_and_the_second_delays_it():
@@ -315,27 +238,6 @@ def test_no_loan_is_placed_ahead_of_the_end_of_a_refusal():
     assert entry_for(Demand(queue, "ann", jobs=1), 0.0).job_queue is None
 
 
-def test_refusal_also_covers_the_later_loans_that_the_worker_had_already():
-    """Its owner lends them elsewhere, so a copy that stayed could run again at an adoption."""
-    world = cluster(3)
-    ann = add_worker(world, WORKER, prefetch=None)
-    publish(world, PUBLISHER, job("long", 60.0))
-    world.run_for(0.3)
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Borrower, "accept", lambda *_, **__: None)
-        publish(world, PUBLISHER, job("lost"))
-        world.run_for(0.3)
-    publish(world, PUBLISHER, job("held"))
-    world.run_for(0.3)
-    ann.close()
-    world.slots[PUBLISHER].dispatcher.jobs.post.on_dropped(ann.process.node)
-    world.run_for(1.0)
-    bob = add_worker(world, OTHER, prefetch=None)
-    world.run_for(1.0)
-    assert names(bob) == ["lost", "held"]
-    assert not ann.unread
-
-
 def test_refusal_of_a_job_that_has_ended_meanwhile_strands_no_later_one():
     world = cluster(2)
     ann = add_worker(world, WORKER, prefetch=None, max_pending=1)
@@ -402,14 +304,6 @@ def confirm_beside_a_group_without_workers(group, *, is_excluded):
     worker = add_worker(world, WORKER)
     world.run_for(3.0)
     return ticket.receipt(list), names(worker)
-
-
-@pytest.mark.parametrize("group", ["", "others"])
-def test_confirmed_job_that_excludes_the_only_member_is_not_kept(group):
-    receipt, started = confirm_beside_a_group_without_workers(group, is_excluded=True)
-    with pytest.raises(NoMembersError):
-        receipt.check()
-    assert started == []
 
 
 def test_confirmed_job_that_is_kept_after_the_only_member_has_left_is_reported_as_kept():

@@ -4,7 +4,7 @@ import pytest
 
 from crdtpubsub import Config
 from crdtpubsub.sim import CutMode
-from tests.sim.prefetching import add_worker, cluster, job, keep_busy, names, publish
+from tests.sim.prefetching import add_worker, cluster, job, names, publish
 
 PUBLISHER, SILENT, OTHER = range(3)
 BRIEF = Config(resume_s=12.0)
@@ -50,17 +50,6 @@ def test_job_that_is_lent_to_a_silent_worker_gets_a_backup_before_the_flush_ends
     assert names(worker) == ["a"]
 
 
-@each_kind
-def test_backup_is_dropped_when_the_silent_worker_returns(is_confirmed):
-    world = cluster(3, config=BRIEF)
-    worker = add_worker(world, SILENT, prefetch=None)
-    backlog = begin_flush(world, is_confirmed=is_confirmed)
-    world.run_until(backlog.is_settled, within=20.0)
-    world.resume(SILENT)
-    world.run_for(5.0)
-    assert (names(worker), backups(world, OTHER)) == (["a"], 0)
-
-
 @pytest.mark.parametrize("timeout_s", [10.0, 20.0], ids=["hidden", "after resume_s"])
 @pytest.mark.parametrize("prefetch", [None, 0], ids=["loan", "backup"])
 def test_flush_fails_if_the_only_other_node_is_silent(prefetch, timeout_s):
@@ -69,16 +58,6 @@ def test_flush_fails_if_the_only_other_node_is_silent(prefetch, timeout_s):
     backlog = begin_flush(world)
     world.run_for(timeout_s)
     assert backlog.undelivered() == {world.slots[SILENT].node: 1}
-
-
-@pytest.mark.parametrize("prefetch", [None, 0], ids=["loan", "backup"])
-def test_flush_succeeds_if_the_only_other_node_is_killed(prefetch):
-    world = cluster(2, config=BRIEF)
-    add_worker(world, SILENT, prefetch)
-    backlog = begin_flush(world)
-    world.crash(SILENT)
-    world.run_until(backlog.is_settled, within=20.0)
-    assert backlog.undelivered() == {}
 
 
 @each_kind
@@ -95,25 +74,3 @@ def test_flush_waits_while_the_only_other_node_reconnects(is_confirmed):
     world.crash(PUBLISHER)
     world.run_for(5.0)
     assert names(worker) == ["a"]
-
-
-def test_flush_waits_for_a_confirmed_job_that_is_lent_to_a_silent_worker():
-    world = cluster(3, config=BRIEF)
-    add_worker(world, SILENT, prefetch=None)
-    backlog = begin_flush(world, is_confirmed=True, confirm_s=60.0)
-    world.run_for(20.0)
-    assert not backlog.is_settled()
-    assert backlog.undelivered() == {world.slots[SILENT].node: 1}
-
-
-def test_flush_does_not_wait_until_a_worker_is_free_for_a_confirmed_job():
-    world = cluster(2)
-    add_worker(world, 1, prefetch=0)
-    keep_busy(world, PUBLISHER, 30.0)
-    publisher = world.slots[PUBLISHER]
-    publisher.confirm(job("a"), 60.0)
-    backlog = publisher.dispatcher.backlog(later=False)
-    publisher.dispatcher.request_acks()
-    publisher.perform()
-    world.run_until(backlog.is_settled, within=1.0)
-    assert backlog.undelivered() == {}

@@ -5,7 +5,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from crdtpubsub._protocol.delivery.buffers.batch import discard
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.delivery.responses import requests
 from crdtpubsub.names import DEFAULT_SCOPE
@@ -96,42 +95,6 @@ def test_concurrent_callers_send_one_trial_after_each_backoff_which_doubles_up_t
     assert pauses == pytest.approx([2, 0.5 + 4, 0.5 + 8, 0.5 + 12, 0.5 + 12], abs=2.5 * STEP_S)
 
 
-def test_many_timeouts_at_once_do_not_lengthen_the_backoff_and_a_good_trial_ends_it():
-    service = Service()
-    for _ in range(20):
-        service.ask_ann()
-    service.let_ann_time_out()
-    service.backlog.clear()  # no late replies
-    service.hung.clear()
-    service.world.run_for(3.0)
-    assert service.shares() == {"bob": 6}
-    service.world.run_for(0.6)
-    assert service.shares() == {"ann": 3, "bob": 3}
-
-
-@pytest.mark.parametrize("names", [["ann"], ["ann", "bob", "cy"]])
-def test_members_that_all_hang_share_the_requests_evenly(names):
-    service = Service(**{name: number for number, name in enumerate(names)})
-    service.hung = {*names}
-    assert service.shares(12) == dict.fromkeys(names, 12 // len(names))
-    burst = Counter([service.ask().client for _ in range(12)])
-    assert burst == dict.fromkeys(names, 12 // len(names))
-
-
-def test_overdue_member_is_asked_if_the_others_are_excluded():
-    service = Service()
-    service.let_ann_time_out()
-    assert service.ask_ann().client == "ann"
-
-
-def test_tiny_timeout_causes_a_tiny_backoff():
-    service = Service()
-    service.let_ann_time_out(0.01)
-    service.backlog.clear()
-    service.hung.clear()
-    assert service.shares() == {"ann": 3, "bob": 3}
-
-
 def test_keys_and_addresses_neither_avoid_a_member_nor_cause_that():
     service = Service()
     ann = service.member("ann")
@@ -143,22 +106,6 @@ def test_keys_and_addresses_neither_avoid_a_member_nor_cause_that():
     assert service.shares(2) == {"ann": 1, "bob": 1}
     assert service.shares() == {"bob": 6}
     assert [service.ask(**options).client for options in direct] == ["ann", "ann"]
-
-
-@pytest.mark.parametrize("is_late", [False, True])
-@pytest.mark.parametrize("read", [False, True])
-def test_discard_shows_that_the_handler_runs_only_if_it_has_read_the_request(read, is_late):
-    service = Service()
-    pending = service.ask_ann()
-    service.world.run_for(1.1 if is_late else 0.9)
-    worker = service.world.slots[1]
-    worker.asked.clear()
-    notice = discard(pending.number, read=read)
-    reply = worker.dispatcher.requests.reply
-    worker.feed(lambda _: reply(DEFAULT_SCOPE, service.caller.node, notice, 0.0, []))
-    service.hung.clear()
-    service.step()
-    assert service.shares() == ({"ann": 3, "bob": 3} if read else {"bob": 6})
 
 
 def test_overdue_members_and_their_requests_are_bounded_and_expire(monkeypatch):

@@ -85,11 +85,7 @@ PLANTS: Final[tuple[tuple[Plant, str], ...]] = (
     (withdrawn_job_keeps_waiting, "and delivered"),
 )
 
-NIGHTLY_CASES: Final = [
-    pytest.param(*row, id=row[0].__name__, marks=pytest.mark.nightly) for row in PLANTS[4:]
-]
 
-
-@pytest.mark.parametrize(("plant", "failure"), [*cases(PLANTS[:4]), *NIGHTLY_CASES])
+@pytest.mark.parametrize(("plant", "failure"), cases(PLANTS, nightly=[x for x, _ in PLANTS[4:]]))
 def test_random_worlds_detect_a_planted_bug(plant, failure, pinned):
     pinned(plant, run_jobs, failure)

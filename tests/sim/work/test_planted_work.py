@@ -204,12 +204,7 @@ PLANTS: Final[tuple[tuple[Plant, str], ...]] = (
 )
 
 
-NIGHTLY_CASES: Final = [
-    pytest.param(*row, id=row[0].__name__, marks=pytest.mark.nightly) for row in PLANTS[2:]
-]
-
-
-@pytest.mark.parametrize(("plant", "failure"), [*cases(PLANTS[:2]), *NIGHTLY_CASES])
+@pytest.mark.parametrize(("plant", "failure"), cases(PLANTS, nightly=[x for x, _ in PLANTS[2:]]))
 def test_planted_bug_is_noticed_by_simulated_work(plant, failure, pinned):
     pinned(plant, partial(check_world, work=True), failure)
 
@@ -221,7 +216,10 @@ REVERTS: Final = (
 )
 
 
-@pytest.mark.parametrize(("revert", "nodes", "failure"), cases(REVERTS))
+@pytest.mark.parametrize(
+    ("revert", "nodes", "failure"),
+    cases(REVERTS, nightly=[held_message_called_unsent, refused_job_dropped]),
+)
 def test_reverted_fix_breaks_a_random_world(revert, nodes, failure, pinned):
     run = partial(check_world, work=True, partition=True, nodes=nodes)
     pinned(revert, run, failure, control=True)

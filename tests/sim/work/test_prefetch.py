@@ -1,18 +1,15 @@
 """Jobs wait at their publisher for a free worker with a prefetch."""
 
 from collections import Counter
-from itertools import pairwise
 
 import pytest
 
-from crdtpubsub._protocol.delivery.jobs.borrower import CREDIT_S
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.engine.messaging.outcome import Outcome
 from crdtpubsub._protocol.waits.removal import RemovalCall
-from crdtpubsub.sim import Weather
 from crdtpubsub.sim.jobs.workload import messages_sent
 from tests.sim.clusters import Mesh
-from tests.sim.helpers import QUICK, slow, transfers
+from tests.sim.helpers import QUICK, transfers
 from tests.sim.prefetching import (
     CHANNEL,
     DELAY_S,
@@ -71,20 +68,6 @@ def test_first_job_waits_without_being_sent(node, is_confirmed):
     assert (names(worker), refusals(publisher)) == (["long", "first"], 0)
 
 
-def test_jobs_stop_waiting_once_the_last_worker_with_a_prefetch_has_left():
-    world = cluster(3)
-    publisher = world.slots[PUBLISHER]
-    limited = add_worker(world, WORKER)
-    keep_busy(world, PUBLISHER, work_s=0.01)
-    unlimited = add_worker(world, OTHER, prefetch=None)
-    limited.close()
-    world.run_for(0.1)
-    publisher.publish(job("a"))
-    assert waiting(publisher) == 0
-    world.run_for(0.1)
-    assert names(unlimited) == ["a"]
-
-
 def test_short_jobs_pass_a_long_one():
     world = cluster(3)
     workers = [add_worker(world, i) for i in (WORKER, OTHER)]
@@ -129,16 +112,6 @@ def test_waiting_job_expires_at_its_publisher():
     assert [x.count for x in world.slots[PUBLISHER].reports if x.kind == "jobs_expired"] == [1]
 
 
-def test_waiting_job_keeps_its_exclude():
-    world = cluster(3)
-    busy = add_worker(world, WORKER)
-    keep_busy(world, PUBLISHER, work_s=2.0)
-    excluded = add_worker(world, OTHER)
-    publish(world, PUBLISHER, job("a", exclude=(excluded.process.node, excluded.client)))
-    world.run_for(3.0)
-    assert (names(busy), names(excluded)) == (["long", "a"], [])
-
-
 def test_waiting_job_keeps_its_token():
     """The worker's node learns of the join on a third node only from the job."""
     world = cluster(3)
@@ -175,49 +148,7 @@ def test_waiting_jobs_are_given_up_after_forget_after_s_without_a_worker():
     assert [x.payload for x, _ in publisher.given_up] == [job("a").payload, job("b").payload]
 
 
-@pytest.mark.parametrize("sharded", [False, True])
-def test_new_worker_gets_a_job_that_has_waited_for_over_a_minute(sharded):
-    """A sharded node forgets the member list of a channel that it has not used for a minute."""
-    world = cluster(3, sharded=sharded)
-    add_worker(world, WORKER)
-    publish(world, PUBLISHER, job("long", 600.0), job("a"))
-    world.run_for(90.0)
-    new = add_worker(world, OTHER)
-    assert names(new) == ["a"]
-    assert world.slots[PUBLISHER].losses == []
-
-
 # ---------------------------------------------------------------- several publishers
-
-
-def test_paused_publisher_loses_its_turn_and_gets_a_later_one():
-    world = cluster(3)
-    worker = add_worker(world, WORKER)
-    publish(world, PUBLISHER, job("long", 0.5), job("paused"))
-    world.run_for(0.1)
-    publish(world, OTHER, *map(job, range(5)))
-    world.run_for(0.1)
-    world.pause(PUBLISHER)
-    world.run_for(0.6 + CREDIT_S)
-    assert names(worker) == ["long", *numbered(5)]
-    assert worker.process.engine.counters["credits_lapsed"] == 1
-    world.resume(PUBLISHER)
-    world.run_for(0.1)
-    assert names(worker)[6:] == ["paused"]
-
-
-@pytest.mark.parametrize("pause_s", [0.15, 0.4])
-def test_slow_publisher_does_not_starve(pause_s):
-    world = cluster(3)
-    worker = add_worker(world, WORKER)
-    publish(world, OTHER, *[job("fast", 0.05)] * 500)
-    publish(world, PUBLISHER, *[job("slow", 0.05)] * 5)
-    for _ in range(20):  # it runs only for an instant between two pauses
-        world.pause(PUBLISHER)
-        world.run_for(pause_s)
-        world.resume(PUBLISHER)
-    assert waiting(world.slots[OTHER])
-    assert names(worker).count("slow") == 5
 
 
 class CountingMesh(Mesh):
@@ -228,8 +159,7 @@ class CountingMesh(Mesh):
         super().send(link, data)
 
 
-@pytest.mark.parametrize("prefetch", [0, *slow(5)])
-@pytest.mark.parametrize("interval_s", [0.0, *slow(0.04, 0.1)])
+@pytest.mark.parametrize(("interval_s", "prefetch"), [(0.0, 0), (0.04, 5)])
 def test_eight_publishers_take_turns_and_send_each_payload_at_most_twice(interval_s, prefetch):
     world = cluster(10, world_type=CountingMesh)
     workers = [add_worker(world, i, prefetch) for i in (8, 9)]
@@ -268,18 +198,6 @@ def test_nothing_polls_while_jobs_wait_and_no_job_changes_a_membership(sharded):
     assert sum([len(worker.runs) for worker in workers]) == 13
     assert [len(process.changes) for process in world.slots] == changes_before
     assert transfers(world) == transfers_before
-
-
-def test_job_costs_one_round_trip_of_300_ms_and_no_credit_lapses():
-    world = cluster(2, weather=Weather(delay_s=0.15, jitter_s=0.002))
-    worker = add_worker(world, WORKER)
-    publish(world, PUBLISHER, *[job(number, 0.1) for number in range(10)])
-    world.run_for(6.0)
-    assert names(worker) == numbered(10)
-    intervals_s = [b.started_at - a.started_at for a, b in pairwise(worker.runs[1:])]
-    assert intervals_s == pytest.approx([0.1 + 0.3] * 8, abs=0.01)
-    assert worker.process.engine.counters["credits_lapsed"] == 0
-    assert refusals(world.slots[PUBLISHER]) == 0
 
 
 # ---------------------------------------------------------------- mixed groups

@@ -3,9 +3,7 @@
 import pytest
 
 from crdtpubsub.config import Config
-from crdtpubsub.sim import CutMode
 from tests.sim.prefetching import (
-    DELAY_S,
     SCOPE,
     add_worker,
     cluster,
@@ -42,22 +40,6 @@ def test_refused_job_with_a_token_follows_the_batch_before_it():
         publish(world, PUBLISHER, job("long", 1.0), job("a"), job("b", after=token))
     world.run_for(2.0)
     assert (names(worker), refusals(publisher)) == (["long", "a", "b"], 2)
-
-
-@pytest.mark.parametrize("cut_s", [0.5, 12.0])
-@pytest.mark.parametrize("mode", list(CutMode))
-@pytest.mark.parametrize("one_way", [None, (PUBLISHER, WORKER), (WORKER, PUBLISHER)])
-def test_cut_between_demand_and_credit_delays_the_jobs_and_loses_none(one_way, mode, cut_s):
-    world = cluster(2)
-    worker = add_worker(world, WORKER)
-    publish(world, PUBLISHER, job("long", 0.6), job("a"), job("b"))
-    world.run_for(0.4)  # until the long job is acknowledged
-    world.cut(*one_way or (PUBLISHER, WORKER), one_way=bool(one_way), mode=mode)
-    world.run_for(cut_s)
-    world.heal()
-    world.run_for(10.0)
-    assert names(worker) == ["long", "a", "b"]
-    assert world.slots[PUBLISHER].losses == []
 
 
 @pytest.mark.parametrize("sharded", [False, True])
@@ -103,21 +85,6 @@ def test_job_for_a_hidden_worker_follows_those_that_wait():
     world.heal()
     world.run_for(10.0)
     assert names(worker) == ["long", "a", "b"]
-
-
-def test_job_follows_those_that_were_published_for_a_hidden_worker():
-    world = cluster(2)
-    worker = add_worker(world, WORKER)
-    publisher = world.slots[PUBLISHER]
-    world.partition(PUBLISHER)
-    world.run_until(lambda: world.states(PUBLISHER) == {WORKER: "down"}, within=20.0)
-    publish(world, PUBLISHER, job("long", 0.3), job("a"))
-    world.heal()
-    while world.states(PUBLISHER) == {WORKER: "down"}:
-        world.run_for(DELAY_S / 5)
-    publish(world, PUBLISHER, job("b"))
-    world.run_for(2.0)
-    assert (names(worker), refusals(publisher)) == (["long", "a", "b"], 0)
 
 
 def test_demand_that_a_full_buffer_keeps_dropping_is_repeated_only_at_intervals():

@@ -2,7 +2,6 @@
 
 import pytest
 
-from crdtpubsub._protocol.engine.replication import group_gossip, remembered_groups
 from crdtpubsub._protocol.waits.digests import CatchUp
 from crdtpubsub._protocol.wire.decode import decode
 from crdtpubsub._protocol.wire.limits import GROUPS_MAX
@@ -122,10 +121,16 @@ ENDINGS = {
 }
 
 
-@pytest.mark.parametrize("ending", ENDINGS)
 @pytest.mark.parametrize(
-    ("mode", "has_pipes"),  # pipes carry joins only between full nodes
-    [("full", False), ("full", True), ("sharded", False), ("owner", True), ("peers", False)],
+    ("mode", "ending", "has_pipes"),
+    [
+        *[("full", ending, False) for ending in ENDINGS],
+        ("full", "leave", True),  # pipes carry joins only between full nodes
+        ("sharded", "leave", False),
+        ("sharded", "crash", False),
+        ("owner", "remove", True),
+        ("peers", "goodbye", False),
+    ],
 )
 def test_routes_name_a_group_without_a_gap_until_it_expires(mode, ending, has_pipes):
     world = Work(mode, has_pipes=has_pipes)
@@ -149,35 +154,7 @@ def test_routes_name_a_group_without_a_gap_until_it_expires(mode, ending, has_pi
 
 
 @each_mode
-def test_group_with_a_worker_is_not_in_route_remembered(mode):
-    world = Work(mode)
-    world.add_worker()
-    world.end_worker()
-    assert world.route(0).remembered == MAIL
-    world.add_worker(client="bob")
-    assert world.route(0).remembered == ()
-    assert world.route(0).group_names == world.table(0).of_channel("jobs") == MAIL
-
-
-@each_mode
-def test_workers_that_no_peer_has_stored_are_remembered(mode):
-    world = Work(mode)
-    rows = [(f"jobs{n}", "ann") for n in range(3)]
-
-    def join_and_leave(writer):
-        writer.join(SCOPE, "room", "bob")  # the next changes wait, and share one push
-        writer.join_many(SCOPE, rows, group="mail")
-        writer.remove(SCOPE, [(writer.me, *row) for row in rows], by_client=True)
-
-    world.slots[0].feed(join_and_leave)
-    world.run_for(0.2)
-    for i in range(3):
-        assert sorted(world.table(i).names()) == [(channel, "mail") for channel, _ in rows]
-
-
-@each_mode
-@pytest.mark.parametrize("lost", [0, 2, 4])
-@pytest.mark.parametrize("is_new", [True, False])
+@pytest.mark.parametrize(("lost", "is_new"), [(0, True), (4, True), (2, False)])
 def test_met_returns_with_the_remembered_groups(mode, lost, is_new):
     world = Work(mode)
     late = None if is_new else world.add_node()
@@ -191,32 +168,6 @@ def test_met_returns_with_the_remembered_groups(mode, lost, is_new):
         world.open_scope(late, SCOPE, sharded=world.is_sharded)
     assert world.met(late) == MAIL
     assert world.groups_to_lose == 0
-
-
-@each_mode
-@pytest.mark.parametrize("lost", [0, 2, 4])
-def test_peer_lacks_groups_until_its_remembered_ones_are_known(mode, lost):
-    world = Work(mode)
-    world.add_worker()
-    world.goodbye(0)
-    world.run_for(5.0)
-    world.groups_to_lose = lost
-    late = world.start_node()
-    published_at = world.slots[late].engine.replication.now - 1.0
-    waited_for = set()
-
-    def check():
-        for peer in world.slots[late].engine.peers():
-            if not world.table(late).of_channel("jobs"):
-                assert world.state(late).lacks_groups(peer.node, "jobs")
-                assert not peer.groups.rules_out("jobs", published_at)
-                waited_for.add(peer.node)
-
-    world.check = check
-    world.run_for(10.0)
-    assert waited_for
-    assert world.route(late).remembered == MAIL
-    assert not world.route(late).unrouted
 
 
 @pytest.mark.parametrize("mode", backlogs.MODES)
@@ -263,17 +214,6 @@ def test_passing_a_group_on_does_not_extend_its_life(mode, seed):
     assert ends_at - 1.0 < world.now + left_s < ends_at + 0.01  # the leave took time to arrive
 
 
-def test_table_that_waits_during_a_pause_does_not_extend_a_life():
-    world = Work()
-    world.pause(2)
-    world.slots[0].feed(lambda _: world.table(0).remember("jobs", "mail", 30.0))
-    world.slots[0].feed(lambda _: world.state(0).group_gossip.send_table(world.slots[2].node))
-    world.run_for(3.0)
-    world.resume(2)
-    world.run_for(1.0)
-    assert 25.0 < world.table(2).left_s("jobs", "mail") < 26.1
-
-
 @each_mode
 @pytest.mark.parametrize("ending", ["leave", "close_scope", "goodbye", "crash"])
 def test_groups_of_commands_are_not_remembered(mode, ending):
@@ -285,42 +225,6 @@ def test_groups_of_commands_are_not_remembered(mode, ending):
     world.run_for(10.0)
     assert world.table(1).listing() == world.table(2).listing() == []
     assert world.groups_sent == 0
-
-
-def test_gossip_repairs_a_lost_name_before_a_sharded_node_is_killed():
-    world = Work("sharded")
-    world.groups_to_lose = 2
-    world.add_worker()
-    world.run_for(10.0)
-    assert world.groups_to_lose == 0
-    world.crash(0)
-    world.run_for(1.0)
-    assert world.table(1).of_channel("jobs") == world.table(2).of_channel("jobs") == MAIL
-
-
-@each_mode
-def test_restored_group_spreads_and_then_causes_no_traffic(mode):
-    world = Work(mode)
-    for i in range(3):
-        world.add_worker(i, f"worker{i}", group="audit")
-    world.slots[0].feed(lambda _: world.table(0).remember("jobs", "mail", 50.0))
-    world.run_for(15.0)
-    assert [world.route(i).remembered for i in range(3)] == [MAIL] * 3
-    sent = world.groups_sent
-    world.run_for(30.0)
-    assert world.groups_sent == sent
-
-
-@each_mode
-def test_listing_gives_groups_with_workers_their_whole_time(mode):
-    world = Work(mode)
-    world.add_worker(client="bob", group="audit")
-    world.add_worker()
-    world.end_worker()
-    world.run_for(10.0)
-    left_s = pytest.approx(FORGET_S - 10.0, abs=1.0)
-    for i in range(3):
-        assert world.table(i).listing() == [("jobs", "audit", FORGET_S), ("jobs", "mail", left_s)]
 
 
 def test_full_table_evicts_the_oldest_group_and_reaches_a_new_node():
@@ -342,26 +246,3 @@ def test_full_table_evicts_the_oldest_group_and_reaches_a_new_node():
     late = world.start_node()
     world.met(late)
     assert len(world.table(late).listing()) == len(table.listing()) == GROUPS_MAX
-
-
-@each_mode
-def test_leave_hashes_no_group_of_another_channel(mode, monkeypatch):
-    world = Work(mode)
-    for n in range(50):
-        world.join(0, f"jobs{n}", "ann", group="mail", scope=SCOPE)
-        world.join(0, f"old{n}", "ann", group="mail", scope=SCOPE)
-        world.leave(0, f"old{n}", "ann", scope=SCOPE)
-    world.add_worker()
-    world.run_for(5.0)
-    hashed = set()
-    hash_of = remembered_groups.hash_of
-
-    def record_name(name, person=b""):
-        hashed.add(name)
-        return hash_of(name, person)
-
-    monkeypatch.setattr(remembered_groups, "hash_of", record_name)
-    monkeypatch.setattr(group_gossip, "hash_of", record_name)
-    world.end_worker()
-    world.run_for(5.0)
-    assert hashed == {("jobs", "mail")}

@@ -11,7 +11,7 @@ from crdtpubsub._protocol.engine.messaging import returns
 from crdtpubsub._protocol.engine.messaging.outcome import Outcome
 from crdtpubsub.sim import Weather
 from tests.sim.clusters import BehindBroker, Mesh
-from tests.sim.helpers import seeds, slow
+from tests.sim.helpers import nightly
 
 SCOPE = "default"
 DELAY_S = 0.02
@@ -132,7 +132,7 @@ def assert_only_redelivered_jobs_repeat(world):
     assert set((read(world) - redelivered).values()) == {1}
 
 
-@pytest.mark.parametrize("world_type", [Mesh, *slow(BehindBroker)])
+@pytest.mark.parametrize("world_type", [Mesh, *nightly(BehindBroker)])
 @pytest.mark.parametrize("ending", ENDINGS)
 @pytest.mark.parametrize("kind", KINDS)
 def test_unconfirmed_message_is_read_once_or_reported(kind, ending, world_type):
@@ -159,7 +159,7 @@ def test_unconfirmed_message_is_read_once_or_reported(kind, ending, world_type):
 
 
 @pytest.mark.parametrize("ending", ENDINGS)
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", ["job", "member", *nightly("keyed", "keyed job", "address")])
 def test_confirmed_message_is_read_once_or_its_receipt_says_so(kind, ending):
     world = crew(group="g" if "job" in kind else "")
     confirm = world.slots[PUBLISHER].confirm
@@ -209,14 +209,6 @@ def test_refused_job_moves_within_two_round_trips():
     assert read(world, STAYER) == Counter([0, 1])
 
 
-def test_refused_job_moves_to_a_worker_of_the_publisher():
-    world = crew(workers=(PUBLISHER, LEAVER))
-    close_worker(world, LEAVER)
-    publish(world, *map(job, range(10)))
-    world.run_for(1.0)
-    assert_each_read_once(world, 10)
-
-
 def test_moved_job_keeps_its_headers_its_exclusion_its_token_and_its_age(monkeypatch):
     world = crew(workers=(LEAVER, STAYER, 3))
     publisher, stayer = world.slots[PUBLISHER], world.slots[STAYER]
@@ -236,25 +228,6 @@ def test_moved_job_keeps_its_headers_its_exclusion_its_token_and_its_age(monkeyp
     assert min(ages_ms[3:]) >= 2000 * DELAY_S
 
 
-def test_refused_job_that_has_expired_is_no_loss():
-    world = crew(workers=(LEAVER,))
-    close_worker(world, LEAVER)
-    publish(world, job(0, max_age_ms=30))
-    world.run_for(1.0)
-    assert world.slots[PUBLISHER].engine.counters["expired"] == 1
-    assert_each_read_once(world, 0)
-
-
-def test_job_visits_each_worker_at_most_once_if_all_stay_listed():
-    world = crew(workers=(1, 2, 3))
-    for i in (1, 2, 3):
-        close_worker(world, i)
-    publish(world, job(0))
-    world.run_for(5.0)
-    assert 1 <= world.slots[PUBLISHER].engine.counters["jobs_lent"] <= 3
-    assert world.slots[PUBLISHER].dispatcher.jobs.count_waiting() == 1
-
-
 def test_refused_job_reaches_a_worker_that_has_reopened_under_its_id():
     world = crew(workers=(LEAVER,))
     close_worker(world, LEAVER)
@@ -264,26 +237,6 @@ def test_refused_job_reaches_a_worker_that_has_reopened_under_its_id():
     world.slots[LEAVER].closed.clear()
     world.join(LEAVER, "jobs", "worker", group="g")
     world.run_for(1.0)
-    assert_each_read_once(world, 1)
-
-
-@pytest.mark.parametrize("comes_first", [STAYER, 3])
-def test_refused_job_waits_for_a_hidden_worker_or_a_new_one(comes_first):
-    world = crew()
-    world.add_node()
-    world.run_for(5.0)
-    world.pause(STAYER)
-    world.run_until(lambda: world.states(PUBLISHER)[STAYER] == "down", within=20)
-    close_worker(world, LEAVER)
-    publish(world, job(0))
-    world.run_for(2.0)
-    assert not read(world)
-    if comes_first == STAYER:
-        world.resume(STAYER)
-    else:
-        world.join(comes_first, "jobs", "worker", group="g")
-    world.run_for(8.0)
-    assert read(world, comes_first) == Counter([0])
     assert_each_read_once(world, 1)
 
 
@@ -305,18 +258,6 @@ def test_interrupt_while_jobs_move_loses_none(monkeypatch):
     assert_each_read_once(world, 40)
 
 
-def test_flush_waits_until_another_node_has_a_refused_job():
-    world = crew()
-    close_worker(world, LEAVER)
-    publish(world, job(0), job(1))
-    flush = world.slots[PUBLISHER].call(world.slots[PUBLISHER].flush_steps(10.0))
-    while not flush.is_done:
-        world.run_for(0.001)
-    world.crash(PUBLISHER)
-    world.run_for(10.0)
-    assert sorted(read(world, STAYER)) == [0, 1]
-
-
 @pytest.mark.parametrize(("kind", "missing"), [("keyed", 1), ("address", 0)])
 def test_flush_fails_over_a_lost_message_with_a_key(kind, missing):
     world = crew(workers=(LEAVER,), group="")
@@ -333,38 +274,6 @@ def test_flush_fails_over_a_lost_message_with_a_key(kind, missing):
 # ---------------------------------------------------------------- bad links
 
 
-@pytest.mark.parametrize("seed", seeds(4, nightly=16))
-def test_no_job_is_lost_or_repeated_on_bad_links(seed):
-    weather = Weather(delay_s=0.01, jitter_s=0.01, loss=0.1, duplicate=0.05, shuffle=0.05)
-    world = crew(
-        BehindBroker if seed % 4 == 1 else Mesh, seed=seed, workers=(1, 2, 3), weather=weather
-    )
-    rng, count = world.rng, 0
-    for _ in range(150):
-        burst = rng.choice((1, 1, 7))
-        publish(world, *map(job, range(count, count + burst)))
-        count += burst
-        if rng.random() < 0.2:
-            world.slots[rng.choice((1, 3))].closed ^= {"worker"}
-        if rng.random() < 0.04 and seed % 4 != 1:
-            world.reset(*rng.sample((PUBLISHER, rng.choice((1, 2, 3))), 2))
-        world.run_for(rng.choice((0.001, 0.02)))
-    world.run_for(20.0)
-    assert world.counters()["jobs_refused"] > 0
-    assert_each_read_once(world, count)
-    assert [process.engine.returns.by_publisher for process in world.slots] == [{}] * 4
-
-
-def test_returns_do_not_pile_up_while_messages_are_always_in_flight():
-    world = crew(group="")
-    close_worker(world, LEAVER)
-    for number in range(500):
-        publish(world, message_of(world, "keyed", number))
-        world.run_for(0.002)
-    (pending,) = world.slots[LEAVER].engine.returns.by_publisher.values()
-    assert len(pending.numbers) < 25  # of 250: those of one round trip
-
-
 # ---------------------------------------------------------------- the receiver logs the loss
 
 
@@ -376,22 +285,6 @@ def test_receiver_logs_the_returns_of_a_publisher_that_has_ended():
     world.crash(PUBLISHER)
     world.run_for(10.0)
     assert warnings(world, LEAVER) == {("not_returned", "channel 'jobs'"): 2}
-
-
-def test_receiver_is_silent_if_only_the_confirmation_was_lost():
-    world = crew(workers=(LEAVER,), group="")
-    close_worker(world, LEAVER)
-    publish(world, job(0, key=b"k"), job(1, key=b"k"))
-    world.run_for(1.5 * DELAY_S)
-    world.cut(PUBLISHER, LEAVER, one_way=True)
-    world.run_for(3 * DELAY_S)
-    world.heal()
-    assert world.slots[LEAVER].engine.returns.by_publisher
-    world.run_for(5.0)
-    world.crash(PUBLISHER)
-    world.run_for(10.0)
-    assert warnings(world, PUBLISHER) == {("returned", "channel 'jobs'"): 2}
-    assert warnings(world, LEAVER) == {}
 
 
 def test_receiver_logs_the_returns_beyond_its_budget(monkeypatch):

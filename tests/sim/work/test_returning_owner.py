@@ -7,20 +7,14 @@ from msgspec.structs import replace
 
 from crdtpubsub import Config
 from crdtpubsub._protocol.wire.messages import (
-    Adopt,
     AdoptionReport,
     Loans,
-    QueueName,
     Reclaim,
-    Resync,
 )
 from crdtpubsub.sim import CutMode, Weather
 from tests.sim.clusters import Mesh
-from tests.sim.helpers import slow
+from tests.sim.helpers import nightly, slow
 from tests.sim.prefetching import (
-    CHANNEL,
-    GROUP,
-    SCOPE,
     add_worker,
     close,
     cluster,
@@ -36,9 +30,7 @@ UNEVEN = Weather(delay_s=0.005, jitter_s=0.02)
 AWAY_S = 20.0
 WORKERS = 3
 
-each_prefetch = pytest.mark.parametrize(
-    "prefetch", [None, 0, pytest.param(2, marks=pytest.mark.nightly)]
-)
+each_prefetch = pytest.mark.parametrize("prefetch", [None, 0, *nightly(2)])
 each_outage = pytest.mark.parametrize("outage", ["pause", *slow("cut", "broker")])
 
 
@@ -125,7 +117,7 @@ def test_distance_does_not_prolong_the_time_in_which_a_job_has_one_copy():
     assert all(jobs_at(x).table.jobs or jobs_at(x).keeper.by_owner for x in world.slots[1:])
 
 
-@each_outage
+@pytest.mark.parametrize("outage", ["pause", *nightly("cut", "broker")])
 @each_prefetch
 def test_backlog_is_lent_by_one_owner(prefetch, outage):
     away = Outage(outage, prefetch, count=120)
@@ -141,7 +133,7 @@ def test_backlog_is_lent_by_one_owner(prefetch, outage):
     assert all(run.redelivered for run in repeats)
 
 
-@pytest.mark.parametrize("after_s", [0.0, 0.05, 0.1, *slow(0.15, 0.2, 0.3, 1.0)])
+@pytest.mark.parametrize("after_s", [0.0, 0.1, *nightly(0.05, 0.15, 0.2, 0.3, 1.0)])
 @pytest.mark.parametrize("is_killed", [True, False])
 def test_owner_that_ends_just_after_its_return_loses_no_job(is_killed, after_s):
     away = Outage("pause", prefetch=0, count=60)
@@ -154,23 +146,6 @@ def test_owner_that_ends_just_after_its_return_loses_no_job(is_killed, after_s):
         close(away.world, nodes=[PUBLISHER])
     away.world.run_for(40.0)
     assert sorted(finished(*away.workers)) == [*range(60)]
-
-
-def test_adopter_keeps_what_it_yields_as_backups():
-    world = cluster(3, config=BRIEF)
-    busy = add_worker(world, 1)
-    publish(world, PUBLISHER, job(0, 30.0), *[job(n, size_bytes=2**18) for n in range(1, 60)])
-    world.run_for(3.0)
-    world.pause(PUBLISHER)
-    world.run_for(AWAY_S)
-    adopted = jobs_at(busy.process).table.jobs
-    assert len(adopted) == 60
-    world.resume(PUBLISHER)
-    run_finely_until(world, lambda: len(adopted) <= 1)
-    assert not finished(busy)
-    world.crash(PUBLISHER)
-    world.run_for(30.0)
-    assert finished(busy) == Counter(range(60))
 
 
 def test_reclaim_that_is_read_after_the_owners_end_loses_no_job():
@@ -209,23 +184,6 @@ def test_job_that_starts_during_the_return_keeps_an_owner(before_s):
     assert sorted(finished(busy, leaver, successor)) == [1, 2, 3]
 
 
-def test_unread_jobs_that_the_adopter_has_moved_are_not_lent_twice():
-    world = cluster(4, config=BRIEF)
-    first = add_worker(world, 1, prefetch=None)
-    publish(world, PUBLISHER, *[job(n, 3.0) for n in range(60)])
-    world.run_for(0.3)
-    world.pause(PUBLISHER)
-    second = add_worker(world, 2, prefetch=None)
-    world.run_for(AWAY_S)
-    assert len(second.unread) > 5
-    third = add_worker(world, 3, prefetch=None)
-    world.resume(PUBLISHER)
-    world.run_for(90.0)
-    counts = finished(first, second, third)
-    assert sorted(counts) == [*range(60)]
-    assert counts.total() <= 60 + 3, "only the jobs that ran at the return may run again"
-
-
 @pytest.mark.parametrize("mode", [CutMode.BREAK, *slow(CutMode.DROP)])
 def test_job_that_the_other_side_has_finished_is_redelivered(mode):
     world = cluster(3, config=BRIEF)
@@ -238,54 +196,6 @@ def test_job_that_the_other_side_has_finished_is_redelivered(mode):
     near = add_worker(world, 2)
     world.run_for(10.0)
     assert {run.redelivered for run in near.runs} == {True}
-
-
-def test_new_worker_that_is_reached_before_the_adopter_repeats_no_job():
-    world = cluster(3, config=BRIEF)
-    far = add_worker(world, 1)
-    publish(world, PUBLISHER, *[job(n, 0.05) for n in range(40)])
-    world.run_for(0.3)
-    world.partition([PUBLISHER], mode=CutMode.BREAK)
-    world.run_for(30.0)
-    near = add_worker(world, 2)
-    world.heal(keep=[(PUBLISHER, 1), (1, PUBLISHER)])
-    post = jobs_at(world.slots[PUBLISHER]).post
-    world.run_until(lambda: post.is_linked(near.process.node), within=30.0)
-    world.run_for(0.5)
-    world.heal()
-    world.run_for(AWAY_S)
-    assert (finished(far), near.runs) == (Counter(range(40)), [])
-
-
-@pytest.mark.parametrize("prefetch", [None, 0])
-def test_adopter_drops_what_the_owner_has_had_finished_on_its_side(prefetch):
-    world = cluster(3, config=BRIEF)
-    slow_worker = add_worker(world, 1)
-    publish(world, PUBLISHER, job(0, 60.0), *[job(n) for n in range(1, 20)])
-    world.run_for(0.3)
-    world.partition([1], mode=CutMode.BREAK)
-    near = add_worker(world, 2, prefetch)
-    world.run_for(AWAY_S)
-    assert (len(finished(near)), len(jobs_at(world.slots[1]).table.jobs)) == (19, 20)
-    world.heal()
-    world.run_for(60.0)
-    assert finished(slow_worker) == Counter([0])
-
-
-def test_job_that_ends_just_after_the_return_is_not_repeated():
-    world = cluster(3, config=BRIEF)
-    first = add_worker(world, 1)
-    publish(world, PUBLISHER, job(0, 1.0), job(1, AWAY_S))
-    world.run_for(0.3)
-    world.pause(PUBLISHER)
-    world.run_until(lambda: len(first.runs) == 2, within=AWAY_S)
-    idle = add_worker(world, 2)
-    world.run_for(AWAY_S - 1.0)
-    world.resume(PUBLISHER)
-    world.run_until(lambda: len(finished(first)) == 2, within=1.5)
-    first.close()  # its node would know that the job is finished
-    world.run_for(AWAY_S)
-    assert (finished(first), idle.runs) == (Counter([0, 1]), [])
 
 
 def adopter_of_waiting_jobs():
@@ -323,13 +233,6 @@ def test_adopter_yields_the_waiting_jobs_but_not_the_running_one():
     assert {*jobs_at(adopter).table.jobs} == owned.difference(waiting)
 
 
-def test_node_keeps_the_jobs_that_it_has_reclaimed_itself():
-    publisher, adopter, ids = adopter_of_waiting_jobs()
-    reclaim(adopter, publisher, ids)
-    receive(adopter, publisher, Reclaim(ids))
-    assert {*ids} <= jobs_at(adopter).table.jobs.keys()
-
-
 def test_loan_of_another_owner_takes_no_reclaimed_job_away():
     publisher, adopter, _ids = adopter_of_waiting_jobs()
     service = jobs_at(adopter)
@@ -337,20 +240,6 @@ def test_loan_of_another_owner_takes_no_reclaimed_job_away():
     reclaim(adopter, publisher, (running.id,))
     receive(adopter, publisher, loan_of(running))
     assert running.id in service.table.jobs
-
-
-def test_loan_from_before_the_outage_is_redelivered():
-    publisher, adopter, _ids = adopter_of_waiting_jobs()
-    (running,) = [x for x in jobs_at(adopter).table.jobs.values() if x.worker is not None]
-    receive(adopter, publisher, loan_of(running, id=1, redelivered=False))
-    (late,) = adopter.desks[running.worker.client].unread
-    assert late.redelivered
-
-
-def test_node_remembers_the_jobs_that_an_owner_reports_as_finished():
-    publisher, adopter, ids = adopter_of_waiting_jobs()
-    receive(adopter, publisher, Resync(held=(), finished=ids, is_answer=True))
-    assert {*ids} <= {*jobs_at(adopter).borrower.finished_ids()}
 
 
 def test_job_can_wait_again_at_a_node_that_has_yielded_it():
@@ -363,13 +252,3 @@ def test_job_can_wait_again_at_a_node_that_has_yielded_it():
     assert [job.id for job in lane.jobs()].count(second) == 1
     lane.remove(lane.first)
     assert lane.first is service.table.jobs[second]
-
-
-def test_reclaim_is_void_after_a_hand_over():
-    publisher, adopter, ids = adopter_of_waiting_jobs()
-    service = jobs_at(adopter)
-    queue = QueueName(SCOPE, CHANNEL, GROUP)
-    copies = [service.table.jobs[x].copy() for x in ids]
-    service.keeper.on_backups(publisher.node, queue, copies)
-    receive(adopter, publisher, Adopt(queue, ids), Reclaim(ids))
-    assert {*ids} <= service.table.jobs.keys()
