@@ -156,3 +156,16 @@ async def test_recipe_for_fastapi_websocket_pubsub():
         assert await received.get() == {"text": "hello"}
         reader = other["endpoint"].broadcaster.get_reader_task()
     await asyncio.wait([reader])
+
+
+@async_test
+async def test_publisher_warns_again_after_it_has_reached_somebody(caplog):
+    async with Node() as node:
+        backend = Backend(node=node)
+        for warnings in (1, 2):
+            async with broadcast_on(backend) as publisher:
+                async with node.scope("broadcaster").subscribe("room"):
+                    await publisher.publish("room", "heard")
+                for _ in range(2):
+                    await publisher.publish("room", "unheard")
+            assert caplog.text.count("reached nobody") == warnings

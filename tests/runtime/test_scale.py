@@ -4,10 +4,11 @@ from functools import partial
 
 import pytest
 
-from crdtpubsub import Node, NodeId
+from crdtpubsub import Exit, Message, Node, NodeId
 from crdtpubsub._protocol.engine.effects import Deliver
 from crdtpubsub._protocol.wire.envelope import envelope_of
 from crdtpubsub._protocol.wire.messages import JOB, Batch
+from crdtpubsub._runtime.clients.mailbox import ClientOptions, Mailbox
 from crdtpubsub.names import DEFAULT_SCOPE
 from tests.support.coroutines import async_test
 from tests.support.internals import core_of
@@ -70,3 +71,23 @@ async def test_cost_of_a_job_does_not_depend_on_the_group_size():
             assert sum(worker.pending for worker in workers) == 3
     assert costs[1][0] < 1.5 * costs[0][0]
     assert costs[1][1] < 1.5 * costs[0][1]
+
+
+def test_full_queue_does_not_scan_its_exits_for_each_message():
+    """Exits are never dropped, so a client that does not read may have thousands."""
+    costs: list[int] = []
+    for count in (FEW, MANY):
+        mailbox = Mailbox(options=ClientOptions(max_pending=2, overflow="drop_oldest"))
+        for n in range(count):
+            mailbox.put_exit(Exit(f"room-{n}", "removed"))
+        record = [Message("room", bytes([n]), NodeId("a"), {}) for n in range(6)]
+        for message in record[:3]:
+            mailbox.put(message)
+        costs.append(steps(partial(mailbox.put, record[3])))
+        assert mailbox.take() == Exit("room-0", "removed")
+        mailbox.put(record[4])
+        mailbox.put_exit(Exit("hall", "removed"))
+        mailbox.put(record[5])
+        rest = mailbox.take_many(2 * count)
+        assert rest[count - 1 :] == [record[4], Exit("hall", "removed"), record[5]]
+    assert costs[1] == costs[0]

@@ -112,3 +112,26 @@ def test_large_frames_release_the_gil_unless_that_was_costly_of_late(pair, monke
     clock[0] += module.KEEPING_S
     assert sender.send(frames[3])
     assert (receiver.receive(), receiver.receive(), costs_s) == (frames[2], None, [])
+
+
+@needs_linux("a libzmq that ctypes can reach")
+def test_received_large_frames_release_the_gil_by_the_same_rule(pair, monkeypatch):
+    receiver = frame_calls(pair[1])
+    clock, costs_s = [0.0], [0.005, 0.05, 0.005]
+
+    def releasing_poll(*_):
+        clock[0] += costs_s.pop(0)
+
+    monkeypatch.setattr(module, "monotonic", lambda: clock[0])
+    monkeypatch.setattr(zmq, "zmq_poll", releasing_poll)
+    large = bytes(module.RELEASING_BYTES)
+    for frame, pause_s, releases_left in [
+        (b"small", 0, 3),
+        (large, 0, 2),
+        (large, 0, 1),
+        (large, 0, 1),
+        (large, module.KEEPING_S, 0),
+    ]:
+        clock[0] += pause_s
+        pair[0].send(frame)
+        assert (receiver.receive(), len(costs_s)) == (frame, releases_left)

@@ -192,3 +192,22 @@ async def test_draining_worker_serves_its_browsers_and_their_logouts():
             assert [*await script.presences("room")] == ["eve"]
             await script.disconnect("eve")
             assert await eve.disconnected() == 3000
+
+
+@async_test
+async def test_a_task_that_authorize_has_started_can_disconnect_its_user():
+    has_joined, watchdogs = asyncio.Event(), []
+
+    async def watchdog():
+        await has_joined.wait()
+        await sockets.disconnect("ann")
+
+    async def authorize(join):
+        watchdogs.append(asyncio.create_task(watchdog()))
+        return await by_token(join)
+
+    async with site(authorize=authorize) as (sockets, _), TestClient(sockets, token="ann") as ann:
+        await ann.join("room")
+        has_joined.set()
+        assert await ann.disconnected() == 3000
+        await asyncio.gather(*watchdogs)

@@ -114,3 +114,24 @@ async def test_send_to_a_receiver_that_is_known_to_be_closed_is_reported(closed,
     losses = [event async for event in events if isinstance(event, Lost)]
     assert {(loss.node, loss.reason) for loss in losses} == {(owner.id, "returned")}
     assert sum([loss.publications for loss in losses]) == 3
+
+
+@async_test
+async def test_jobs_behind_an_early_goodbye_move_without_a_warning(caplog):
+    async with nodes(4, config=PATIENT) as (publisher, leaver, stayer, slow):
+        leaving = await leaver.subscribe("jobs", queue="workers")
+        staying = await stayer.subscribe("jobs", queue="workers")
+        async with slow.subscribe("results"):
+            with io_thread_busy(slow):
+                await leaver.publish("results", "keeps its node from ending")
+                with io_thread_busy(publisher):
+                    for number in range(2):
+                        await publisher.publish("jobs", number)
+                    closing = asyncio.ensure_future(leaver.close())
+                    engine = core_of(leaver).engine
+                    await until(lambda: engine.link_of(publisher.id) is None)
+                assert {(await staying.get(timeout=WAIT_S)).data for _ in range(2)} == {0, 1}
+            await closing
+        assert leaving.client.pending == 0
+        await staying.close()
+    assert caplog.messages == []

@@ -9,7 +9,7 @@ from crdtpubsub._protocol.engine.lasting import rows, store
 from crdtpubsub._protocol.engine.lasting.repairs import LastingRepairs
 from crdtpubsub._protocol.waits.changes import all_changes_seen
 from crdtpubsub._protocol.waits.digests import CatchUp, Convergence
-from crdtpubsub._protocol.wire.messages import Ask
+from crdtpubsub._protocol.wire.messages import Ask, Creators
 from crdtpubsub.sim import CutMode, World
 from tests.sim.clusters import Mesh
 from tests.sim.helpers import QUICK, seeds, sent_messages
@@ -244,3 +244,56 @@ def test_closing_the_only_copy_of_a_script_warns_although_the_peer_once_agreed(m
     world.run_for(1)
     world.slots[0].feed(lambda _: replication.close_lasting())
     assert warnings(world, 0) == ["lasting_lost"]
+
+
+def test_met_covers_a_deletion_of_a_peer_that_lacks_more_deletions():
+    world = World(1, 2, settle=True)
+    for channel in "abcd":
+        add(world, 0, channel)
+    for i, channel in [(0, "a"), (1, "b"), (1, "c")]:
+        lasting(world, i).store.delete(channel)  # without a push
+
+    def met():
+        yield from CatchUp(world.slots[1].dispatcher).met(1, None)
+        assert world.channels(1) == ("d",)
+
+    finish(world, 1, met())
+
+
+def test_deletion_holds_although_it_is_forgotten_at_once(monkeypatch):
+    monkeypatch.setattr(rows, "REMEMBERED_MAX", 1)
+    world = World(1, 2, settle=True)
+    add(world, 0, "room")
+    lasting(world, 0).store.delete("room")
+    (row,) = lasting(world, 0).store.rows
+    lasting(world, 1).store.merge(Delta("1" * 32, (1, 2), {}), 70)
+    lasting(world, 1).store.merge_row(row)
+    assert world.channels(1) == ()
+
+
+def test_new_node_that_closes_without_waiting_does_not_warn_of_what_it_has_fetched():
+    """The node of an RQ job waits only briefly for a busy peer."""
+    world = World(1, 1, settle=True)
+    add(world, 0, "room")
+    job = world.add_node()
+    while not world.channels(job):
+        world.run_for(0.0002)
+        assert world.now < 60
+    world.slots[job].feed(lambda _: world.slots[job].engine.replication.close_lasting())
+    assert warnings(world, job) == []
+
+
+def test_node_does_not_keep_requesting_the_rows_of_a_peer_that_is_fetching_them(monkeypatch):
+    world = Mesh(1, 1, settle=True)
+    for n in range(200):
+        lasting(world, 0).store.merge(Delta(f"{n + 1:032x}", (1, 2), {f"room-{n}": {"1": 1}}))
+    sent = sent_messages(monkeypatch)
+    new = world.add_node()
+    repairs = world.slots[new].engine.replication.repairs
+    while len(world.channels(new)) < 200:
+        if world.channels(new):
+            peers = [world.slots[0].engine.me]
+            world.slots[new].feed(lambda _, peers=peers: repairs.request_digests("default", peers))
+        world.run_for(0.001)
+        assert world.now < 60
+    assert not [x for x in sent if isinstance(x, Creators) and any(x.sums)]

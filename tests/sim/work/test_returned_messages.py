@@ -307,3 +307,23 @@ def test_message_for_a_consumer_of_django_that_has_gone_is_no_loss(has_closed_no
         world.goodbye(LEAVER)
     world.run_for(5.0)
     assert warnings(world, PUBLISHER) == warnings(world, LEAVER) == {}
+
+
+@pytest.mark.parametrize("comes_first", [STAYER, 3])
+def test_refused_job_waits_for_a_hidden_worker_or_a_new_one(comes_first):
+    world = crew()
+    world.add_node()
+    world.run_for(5.0)
+    world.pause(STAYER)
+    world.run_until(lambda: world.states(PUBLISHER)[STAYER] == "down", within=20)
+    close_worker(world, LEAVER)
+    publish(world, job(0))
+    world.run_for(2.0)
+    assert not read(world)
+    if comes_first == STAYER:
+        world.resume(STAYER)
+    else:
+        world.join(comes_first, "jobs", "worker", group="g")
+    world.run_for(8.0)
+    assert read(world, comes_first) == Counter([0])
+    assert_each_read_once(world, 1)

@@ -177,3 +177,11 @@ async def test_timeout_of_the_wait_on_an_empty_broker_is_no_error(broker, caplog
         await script.flush(timeout=0.01)
         await script.drain(timeout=0.01)
     assert "closed" not in caplog.text
+
+
+@async_test
+async def test_wait_on_an_empty_broker_ends_with_the_replay_log(broker, monkeypatch):
+    monkeypatch.setattr(discovery, "ALONE_S", 3600)
+    async with Node(broker=broker.url, config=Config(resume_s=0.5)) as script:
+        await script.publish("jobs", "mail")
+        await asyncio.wait_for(script.flush(timeout=3600), WAIT_S)

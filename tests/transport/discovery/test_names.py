@@ -251,3 +251,34 @@ async def test_nodes_behind_a_load_balancer_discover_each_other(monkeypatch):
         Node(seeds=[seed.endpoint], name="d", config=config, wait_for_peers=False) as d,
     ):
         await until(lambda: all(len(linked(node)) == 3 for node in (a, b, c, d)))
+
+
+def test_hanging_names_delay_no_other_are_asked_once_and_are_limited(monkeypatch):
+    is_over, answered = threading.Event(), threading.Event()
+
+    def resolve(host):
+        if host.startswith("slow"):
+            is_over.wait(60)
+        return ("10.0.0.1",)
+
+    def hanging():
+        return [x.name for x in threading.enumerate() if x.name.startswith("lookup-slow")]
+
+    monkeypatch.setattr(names, "resolve", resolve)
+    slow = [f"slow{n:03}" for n in range(200)]
+    known = names.Names([*slow[:20], "zebra", *slow[20:]], 5.0, answered.set)
+    try:
+        known.poll(0.0)
+        assert (len(hanging()), answered.is_set()) == (names.LOOKUPS_MAX, False)
+        known.poll(names.HUNG_AFTER_S)
+        assert known.hung == names.LOOKUPS_MAX
+        assert known.failed["slow000"] == "no answer within 5 s"
+        assert answered.wait(20)
+        known.poll(names.HUNG_AFTER_S)
+        assert known.addresses == {"zebra": ("10.0.0.1",)}
+        for n in range(2, 20):
+            known.poll(n * names.HUNG_AFTER_S)
+        assert len(set(hanging())) == len(hanging())
+        assert names.THREADS_MAX - 1 <= len(hanging()) <= names.THREADS_MAX  # "zebra" may have one
+    finally:
+        is_over.set()

@@ -7,7 +7,7 @@ from crdtpubsub._protocol.engine import events as ev
 from crdtpubsub._protocol.engine.engine import Engine
 from crdtpubsub._protocol.engine.membership import admission
 from crdtpubsub._protocol.engine.membership.redialer import SELF_DIAL_INTERVAL_S
-from crdtpubsub._protocol.engine.messaging.accounting import STRANGERS_MAX
+from crdtpubsub._protocol.engine.messaging.accounting import STRANGERS_MAX, Inbound
 from crdtpubsub._protocol.wire import messages as msg
 from crdtpubsub._protocol.wire.messages import ANYBODY
 from crdtpubsub.config import Config
@@ -222,3 +222,42 @@ def test_last_frame_of_a_killed_worker_does_not_keep_it_listed() -> None:
         node.receive(frame_from(OTHER, msg.Nodes(), seq=seq), 100, 0.2 + seq / 2)
         run(node, 0.2 + seq / 2, 0.5)
     assert (node.is_visible(PEER), node.is_visible(OTHER)) == (False, True)
+
+
+def test_first_frame_on_a_new_link_ends_the_old_link() -> None:
+    inbound = Inbound()
+    assert inbound.record_frame(PEER, 1, 0, 0) == (False, False)
+    assert not inbound.greeted(PEER, 2, 0)
+    assert not inbound.greeted(PEER, 2, 1)
+    assert inbound.record_frame(PEER, 1, 1, 0) == (False, False)
+    assert inbound.record_frame(PEER, 2, 2, 0) == (False, False)
+    assert inbound.record_frame(PEER, 1, 2, 0) == (True, False)
+    assert inbound.greeted(PEER, 2, 4), "number 3 was lost"
+    assert inbound.record_frame(PEER, 3, 1, 0) == (False, True), "its number 0 was lost"
+
+
+def test_welcome_after_a_broken_link_creates_no_link() -> None:
+    node = engine()
+    info = info_of(PEER, PEER_ENDPOINT)
+    node.receive(frame_from(PEER, msg.Hello(info, 7), to=ANYBODY), 100, 0.1)
+    node.handle(ev.LinkUp(PEER_ENDPOINT, 1), 0.1)
+    nonce = nonce_on(node, PEER_ENDPOINT)
+    node.handle(ev.LinkDown(PEER_ENDPOINT), 0.2)
+    node.receive(frame_from(PEER, msg.Welcome(nonce, 8, info, ()), seq=1), 100, 0.3)
+    assert not any(peer.linked for peer in node.peers())
+
+
+def test_wrong_address_of_a_node_is_dropped_when_it_is_verified() -> None:
+    node = engine()
+    linked(node)
+    node.receive(
+        frame_from(PEER, msg.Nodes((info_of(OTHER, "tcp://127.0.0.1:99"),)), seq=2), 100, 0.2
+    )
+    node.take()
+    info = info_of(OTHER, "tcp://127.0.0.1:3")
+    node.receive(frame_from(OTHER, msg.Hello(info, 7), to=ANYBODY), 100, 0.3)
+    node.handle(ev.LinkUp(info.endpoint, 2), 0.3)
+    node.receive(
+        frame_from(OTHER, msg.Welcome(nonce_on(node, info.endpoint), 8, info, ()), seq=1), 100, 0.4
+    )
+    assert ef.Disconnect("tcp://127.0.0.1:99") in node.take()
