@@ -14,7 +14,9 @@ from tests.cli.helpers import run, run_process
 from tests.contract.jobs.helpers import fresh, publish, take, until_queued, worker
 from tests.contract.workers import hire, key_of, owner_id, read
 from tests.support.coroutines import async_test
+from tests.support.faults import silence
 from tests.support.nodes import WAIT_S, joined, message, nodes, nothing_before
+from tests.support.pairs import pair_of
 
 pytestmark = pytest.mark.net
 
@@ -199,3 +201,21 @@ async def test_jobs_of_a_key_keep_their_order_when_the_only_worker_restarts(setu
         await home.node.close()
         await publish(publisher, *range(10, 20), key="order-17")
         assert await take(await worker(other_home), 20) == fresh(*range(20))
+
+
+@async_test
+async def test_owner_without_a_link_keeps_its_keys_until_it_is_down():
+    async with pair_of("node") as pair:
+        here = pair.here
+        workers = await hire([here, pair.there], "workers")
+        key = key_of(here, "workers-1a")
+        await pair.cut()
+        assert (await here.publish("jobs", "held", key=key)).held == (pair.peer,)
+        with pytest.raises(UnreachableError, match=r"workers-1a.*no link$"):
+            await here.request("jobs", "refused", key=key, timeout=WAIT_S)
+        receipt = await here.publish("jobs", "refused", key=key, confirm=0.01)
+        assert receipt.groups == {"workers": Outcome.REFUSED_NO_LINK}
+        silence(here, pair.peer)
+        await here.publish("jobs", "moved", key=key)
+        assert await read(workers, 2) == {owner_id(here, key): ["held", "moved"]}
+        pair.line.mend()

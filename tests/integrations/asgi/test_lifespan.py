@@ -1,11 +1,15 @@
 """The ASGI lifespan of `Channels.wrap`, and `node_lifespan`."""
 
+import asyncio
+
 import pytest
 
 from crdtpubsub import Codec, Config, ConfigError, Node, SyncNode
 from crdtpubsub._api.node import shared_nodes
 from crdtpubsub.asgi import Channels, node_lifespan
 from tests.support.coroutines import async_test
+from tests.support.faults import stalled
+from tests.support.nodes import PATIENT, WAIT_S, joined, nodes
 
 pytestmark = [pytest.mark.net, pytest.mark.usefixtures("crdtpubsub_cluster")]
 
@@ -88,3 +92,17 @@ async def test_lifespan_and_views_share_the_node_with_the_shared_config():
                 Node.set_shared_config(Config())
     finally:
         Node.set_shared_config(None)
+
+
+@async_test
+async def test_wrap_flushes_its_node_before_the_shutdown_is_complete():
+    async with nodes(2, config=PATIENT) as (node, there):
+        reader = await joined(there, "ann", "room")
+        await node.wait_for("room", timeout=WAIT_S)
+        async with stalled(there):
+            await node.publish("room", "last")
+            lifespan = asyncio.create_task(run_lifespan(unsupported, node))
+            await asyncio.wait([lifespan], timeout=0.1)
+            assert not lifespan.done()
+        assert "shutdown.complete" in await lifespan
+        assert (reader.pending, node.healthy) == (1, True)

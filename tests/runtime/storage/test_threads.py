@@ -7,14 +7,15 @@ import threading
 import pytest
 
 from crdtpubsub import Node, StorageError, SyncNode
-from crdtpubsub._runtime.storage import database, disk_thread
+from crdtpubsub._runtime.storage import database, disk_thread, saved_jobs
 from crdtpubsub._runtime.storage.database import FILE_NAME, Database
 from crdtpubsub._runtime.storage.directory import StateDirectory
+from crdtpubsub._runtime.storage.job_store import JobStore
 from crdtpubsub._runtime.storage.stored_scope import StoredScope
 from tests.support.coroutines import async_test
 from tests.support.internals import core_of
 from tests.support.nodes import WAIT_S, forked, until
-from tests.support.storage import LOOPBACK, on_disk, save, save_jobs
+from tests.support.storage import LOOPBACK, on_disk, read_jobs, save, save_jobs
 from tests.support.systems import WINDOWS
 from tests.support.waiting import wait_until
 
@@ -159,3 +160,27 @@ def test_hung_home_directory_does_not_stop_a_worker(monkeypatch):
             assert jobs.get(timeout=WAIT_S).data == 1
         finally:
             recovers.set()
+
+
+def test_idle_worker_only_looks_at_the_file_in_one_thread_that_ends_with_its_node(monkeypatch):
+    lookers, reads = [], []
+    sources, contents = StateDirectory.sources, JobStore.contents
+
+    def look(directory):
+        lookers.append(threading.current_thread())
+        return sources(directory)
+
+    def read(*args, **options):
+        reads.append(len(lookers))
+        return contents(*args, **options)
+
+    monkeypatch.setattr(saved_jobs, "RECENT_S", 0.0)
+    monkeypatch.setattr(saved_jobs, "POLL_S", 0.0)
+    monkeypatch.setattr(JobStore, "contents", read)
+    save_jobs(1)
+    with SyncNode() as node:
+        assert read_jobs(node, 1) == [1]
+        monkeypatch.setattr(StateDirectory, "sources", look)
+        wait_until(lambda: len(lookers) >= reads[-1] + 5, "five looks without a read")
+        (looker,) = set(lookers)
+    assert not looker.is_alive()

@@ -179,3 +179,12 @@ def test_limit_of_the_kernel_applies_although_a_higher_one_is_reported(status, l
         with SyncNode() as node:
             print(*free_files(1), core_of(node).transport.links_max)
     """) == [f"{limit // 2 - 1} {(limit - 128) // 9}"]
+
+
+def test_clock_is_the_one_that_never_steps_back():
+    assert on_macos("""
+        import time
+        from crdtpubsub._util import system
+
+        print(system.monotonic.args == (time.CLOCK_MONOTONIC_RAW,))
+    """) == ["True"]
