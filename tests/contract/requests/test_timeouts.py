@@ -81,3 +81,16 @@ async def test_expired_request_is_not_sent():
         with pytest.raises(TimeoutError, match="no member was asked"):
             await node.request("work", 1, timeout=1e-9)
         assert not ann.pending
+
+
+@pytest.mark.parametrize("prefetch", [None, 2])
+@async_test
+async def test_requests_that_have_timed_out_make_room_in_a_full_queue(prefetch):
+    async with nodes(2) as [here, there]:
+        jobs = await there.subscribe("jobs", max_pending=1, prefetch=prefetch)
+        await time_out(here, jobs.client)
+        asking = asyncio.create_task(here.request("jobs", "in time", timeout=WAIT_S))
+        await until(lambda: there.stats().counters["expired"])
+        (request,) = await jobs.get_many(timeout=WAIT_S)
+        request.reply(request.data)
+        assert (await asking).data == "in time"
