@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from crdtpubsub import Config, NotSeenError
-from tests.contract.setups import not_on
+from tests.contract.setups import also_on, not_on
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S
 
@@ -14,11 +14,7 @@ pytestmark = pytest.mark.net
 
 LIMIT = 3
 
-answering = not_on(
-    "sharded",
-    "local",
-    reason="a sharded peer stores no members; a join that is written to a pipe gets a gap instead",
-)
+answering = not_on("sharded", reason="a sharded peer stores no members")
 
 CALLS = {
     "subscribe": lambda node: node.subscribe("late"),
@@ -45,6 +41,7 @@ async def past_the_limit(setup):
 
 
 @answering
+@also_on("local")
 @async_test
 async def test_call_past_the_limit_raises_each_time_and_names_the_setting(setup):
     async with past_the_limit(setup) as (node, peer, _), asyncio.timeout(WAIT_S):

@@ -283,8 +283,7 @@ async def test_traceback_of_authorize_is_shown_without_a_log_handler(monkeypatch
 
 @async_test
 async def test_new_topic_past_a_peers_member_limit_fails_and_spares_the_others(caplog):
-    # With pipes, a join asks no peer: it succeeds, and a gap follows.
-    config = Config(owner_members_max=3, pipe_peers_max=0)
+    config = Config(owner_members_max=3)
     async with nodes(2, config=config) as (node, _):
         sockets = Channels(authorize=by_token, relay=["message"], node=node)
         async with Raw(sockets, "ann") as ann:

@@ -340,8 +340,15 @@ def test_damaged_pipe_loses_no_join_and_no_message_and_leaves_a_gap():
     assert subscribe(world, 0, "piped") == 0
 
 
-def test_join_beyond_the_limit_of_a_reader_leaves_a_gap():
+def test_join_beyond_the_common_limit_waits_for_an_answer():
     world = piped(config=Config(owner_members_max=2))
+    assert subscribe(world, 0, "second") == 0
+    assert not begin(world, 0, "third").done
+
+
+def test_join_beyond_the_lower_limit_of_a_reader_leaves_a_gap():
+    world = piped(config=Config(owner_members_max=2))
+    world.slots[0].engine.cluster.config = Config()
     assert subscribe(world, 0, "second") == subscribe(world, 0, "third") == 0
     world.run_for(1.0)
     assert world.slots[0].gap_times

@@ -146,8 +146,10 @@ class PipeWriter:
         is_only_delta = len(record.deltas) == 1
         if not is_only_delta:
             top = max([each.ranges[-1] for each in record.deltas if each.owner == delta.owner])
+        # Beyond the limit, a peer refuses the join. Only its answer can tell the subscriber that.
+        is_within_limit = state.members.size(delta.owner) <= self._cluster.config.owner_members_max
         # A rejoin would end the old membership at once, ahead of the messages before the leave.
-        suits_pipes = is_only_delta and not state.ledger.has_rejoin(delta)
+        suits_pipes = is_only_delta and is_within_limit and not state.ledger.has_rejoin(delta)
         pipes = self.proved[state]
         targets: list[tuple[str, int, int, bool, bool]] = []
         unserved: list[str] = []
