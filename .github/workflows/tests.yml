@@ -26,7 +26,6 @@ jobs:
         with:
           fetch-depth: 0 # some tests run the last release
           persist-credentials: false
-      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: .ci/run
 
   portable:

@@ -8,10 +8,9 @@ import os
 import signal
 import time
 from collections import Counter, defaultdict
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing, suppress
 from dataclasses import replace
-from functools import partial
 from itertools import count
 from pathlib import Path
 from random import Random
@@ -298,12 +297,8 @@ class _Driver:
     async def _load(self, host: str) -> None:
         """Start the next process of a host. It creates its node, but does not start it yet."""
         self._names[host] = f"{host}-{next(self._serials[host])}"
-        await _repeat_after_timeouts(partial(self._try_to_load, host))
-
-    async def _try_to_load(self, host: str) -> None:
         plan, process, name = self._plan, self._hosts[host], self._names[host]
-        if process.running:  # the last try has timed out
-            await process.stop()
+        process.patience_s = PATIENCE_S
         process.errors.close()
         process.errors = (self._directory / f"{name}.stderr").open("a+b")
         await process.start(
@@ -328,10 +323,9 @@ class _Driver:
         by_signal = last_command == "terminate"
         try:
             with suppress(Gone):  # its exit code shows whether that was expected
-                await process.ask(last_command, patience_s=PATIENCE_S)
+                await process.ask(last_command)
             await process.proxy.refuse()  # as the closed node does, while its process still runs
-            ended = partial(process.expect_end_by, signal.SIGTERM) if by_signal else process.close
-            await _repeat_after_timeouts(ended)
+            await (process.expect_end_by(signal.SIGTERM) if by_signal else process.close())
         except AssertionError as error:
             self._record(records.Crashed(self._names[host], f"{last_command}: {error}"))
         except TimeoutError:
@@ -342,7 +336,7 @@ class _Driver:
         """Send a command, and record a service that has crashed or hangs."""
         name = self._names[host]
         try:
-            await self._hosts[host].ask(command, patience_s=PATIENCE_S, **arguments)
+            await self._hosts[host].ask(command, **arguments)
         except (Gone, ValueError) as error:  # the latter: `stop` has closed stderr
             if host in self._serving and name == self._names[host]:
                 self._record(records.Crashed(name, f"{command}: {error!r}"))
@@ -363,11 +357,3 @@ class _Driver:
 
 def _blocked_ways(step: Step) -> list[list[str]]:
     return [list(way) for way in sorted(step.rules.drop | step.rules.reject)]
-
-
-async def _repeat_after_timeouts(call: Callable[[], Awaitable[None]]) -> None:
-    """Repeat a call of `Process`, whose own timeout is too short for an overloaded machine."""
-    async with asyncio.timeout(PATIENCE_S):
-        while True:
-            with suppress(TimeoutError):
-                return await call()

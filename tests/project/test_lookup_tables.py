@@ -76,7 +76,7 @@ def warnings_of_the_source() -> Iterator[str]:
 
 def test_every_environment_variable_is_listed() -> None:
     source = "".join(path.read_text("utf-8") for path in PACKAGE.rglob("*.py"))
-    read = {*VARIABLE.findall(source), *[environment.PREFIX + x for x in environment._KNOWN]}
+    read = {*VARIABLE.findall(source), *[environment.PREFIX + x for x in environment._KNOWN]}  # noqa: SLF001
     listed = first_column("configuration.md") | first_column("dev/testing.md")
     assert set(filter(VARIABLE.fullmatch, listed)) == read
 

@@ -154,8 +154,8 @@ def test_time_limit_excludes_only_the_wait_for_a_cpu(tmp_path: Path) -> None:
 )
 def test_each_nightly_part_has_its_own_result(options, code, lines, monkeypatch, capsys) -> None:
     monkeypatch.setenv("HYPOTHESIS_PROFILE", "ci")  # restores what `main` sets
-    monkeypatch.setattr(runner, "_run_linters", lambda **_: [0])
-    monkeypatch.setattr(runner, "_pytest", lambda *words, **_: int("--part=processes" in words))
+    monkeypatch.setattr(runner, "run_linters", lambda **_: [0])
+    monkeypatch.setattr(runner, "run_pytest", lambda *words, **_: int("--part=processes" in words))
     assert runner.main(["--nightly", *options]) == code
     printed = [line.partition(",")[0] for line in capsys.readouterr().out.splitlines()]
     assert printed == [f"part {line}" for line in lines]
@@ -164,20 +164,20 @@ def test_each_nightly_part_has_its_own_result(options, code, lines, monkeypatch,
 @pytest.mark.parametrize(
     ("options", "lints", "selection", "last_words"),
     [
-        ([], True, "quick", "-m tests --slow"),
-        (["--medium"], False, "medium", " s"),
-        (["--slow"], False, "slow", " s"),
-        (["--ignore", "tests/sim"], True, "quick", "-m tests --slow"),
-        (["tests/cluster/failures/test_deaths.py"], True, None, " s"),
+        ([], True, "quick", "-m tests --rest"),
+        (["--rest"], False, "not quick", " s"),
+        (["--root"], False, "root", " s"),
+        (["--ignore", "tests/sim"], True, "quick", "-m tests --rest"),
+        (["tests/crdt/test_gaps.py"], True, None, " s"),
     ],
 )
 def test_options_choose_the_tier(
     options, lints, selection, last_words, monkeypatch, capsys
 ) -> None:
     calls = []
-    monkeypatch.setattr(runner, "_run_linters", lambda **_: calls.append("linters") or [0])
+    monkeypatch.setattr(runner, "run_linters", lambda **_: calls.append("linters") or [0])
     monkeypatch.setattr(
-        runner, "_pytest", lambda *words: calls.append(dict(pairwise(words)).get("-m")) or 1
+        runner, "run_pytest", lambda *words: calls.append(dict(pairwise(words)).get("-m")) or 1
     )
     assert runner.main(options) == 1
     assert calls == (["linters", selection] if lints else [selection])
@@ -186,8 +186,8 @@ def test_options_choose_the_tier(
 
 @pytest.mark.parametrize(("options", "code"), [(["--part", "outside"], 0), (["-k", "typo"], 5)])
 def test_only_a_part_may_have_no_quick_tests(options, code, monkeypatch) -> None:
-    monkeypatch.setattr(runner, "_run_linters", lambda **_: [0])
-    monkeypatch.setattr(runner, "_pytest", lambda *_: pytest.ExitCode.NO_TESTS_COLLECTED)
+    monkeypatch.setattr(runner, "run_linters", lambda **_: [0])
+    monkeypatch.setattr(runner, "run_pytest", lambda *_: pytest.ExitCode.NO_TESTS_COLLECTED)
     assert runner.main(options) == code
 
 
@@ -198,10 +198,3 @@ def test_each_entry_of_the_quick_tier_selects_a_test() -> None:
     collected = subprocess.check_output(command, cwd=ROOT, text=True)
     entries = [f"{path}(/.*)?::{test}" if test else path for path, test in tiers.QUICK.items()]
     assert [x for x in entries if not re.search(rf"(?m)^{x}\b", collected)] == []
-
-
-def test_ci_runs_the_medium_tests_wherever_it_runs_the_quick_ones() -> None:
-    script = (ROOT / ".ci/run").read_text("utf-8")
-    quick = re.findall(r'(\S+) -m tests "\$@"', script)
-    medium = re.findall(r'(\S+) -m tests --medium "\$@"', script)
-    assert set(quick) == set(medium) != set()

@@ -1,29 +1,17 @@
-"""Opens each kind of scope behind the asyncio interface, for the suite that they share."""
+"""Gives blocking nodes the asyncio interface, so that one test serves both."""
 
 import asyncio
 import inspect
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
-from itertools import product
 from typing import Any, Final, Self
-
-import pytest
 
 import crdtpubsub
 from crdtpubsub import Node, SyncNode
-from tests.support import brokers
 from tests.support.nodes import WAIT_S, until, until_piped, uses_local_discovery
 
 KINDS: Final = ("node", "scope", "sharded", "blocking node", "blocking sharded")
-_DAILY: Final = ("node over redis", "blocking sharded over nats")
-KINDS_AND_BROKERS: Final = (
-    *KINDS,
-    *[
-        pytest.param(kind, marks=() if kind in _DAILY else pytest.mark.nightly)
-        for kind in map(" over ".join, product(KINDS, brokers.KINDS))
-    ],
-)
 
 _TWINS: Final = {
     getattr(crdtpubsub, f"Sync{name}"): getattr(crdtpubsub, name)
@@ -97,12 +85,10 @@ async def scopes(kind: str, count: int, **options: Any) -> AsyncIterator[list[An
     """Start a full mesh of nodes, and yield a scope of that kind on each."""
     async with AsyncExitStack() as stack:
         nodes: list[Any] = []
-        if broker := kind.partition(" over ")[2]:
-            options |= {"bind": None, "broker": stack.enter_context(brokers.Broker(broker)).url}
         if is_local := uses_local_discovery(options):
             options["bind"] = None
         for n in range(count):
-            seeds = [] if broker or is_local else [x.endpoint for x in nodes[:1]]
+            seeds = [] if is_local else [x.endpoint for x in nodes[:1]]
             node = create_node(kind, name=f"n{n}", seeds=seeds, **options)
             nodes.append(await stack.enter_async_context(node))
         opened = [scope_of(kind, node) for node in nodes]

@@ -6,9 +6,7 @@ import pytest
 
 PARTS: Final = ("deterministic", "processes", "outside", "platforms")
 WITHOUT_IO: Final = (
-    "tests/chaos/test_checkers.py",
     "tests/chaos/test_schedule.py",
-    "tests/chaos/test_worlds.py",
     "tests/coordination/test_election_rules.py",
     "tests/crdt/",
     "tests/fuzz/",

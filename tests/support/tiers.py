@@ -1,23 +1,14 @@
-"""The three tiers of the tests. Every test is in one, and gets its name as a mark."""
+"""The quick tests, which `python -m tests` runs. They get the mark `quick`."""
 
 from typing import Final
 
 import pytest
 
-TIERS: Final = {
-    "quick": "listed in tests/support/tiers.py; runs with `python -m tests`",
-    "medium": "neither quick nor slow; runs with `python -m tests --medium`",
-    "slow": "takes long or repeats a matrix; runs with `python -m tests --slow`",
-}
-
 WHOLE: Final = None
 QUICK: Final = {
-    # Convergence, the protocol and the API
+    # Convergence and the protocol
     "tests/crdt": WHOLE,
     "tests/protocol": WHOLE,
-    "tests/api": WHOLE,
-    "tests/api/jobs": "test_next_read_finishes_a_job",
-    "tests/api/test_pacing.py": "test_small_queue_that_waits_loses_nothing_of_a_burst",
     "tests/project/test_reference.py": WHOLE,
     # Simulated clusters
     "tests/sim/test_worlds.py": WHOLE,
@@ -30,21 +21,28 @@ QUICK: Final = {
     "tests/sim/membership/test_sharding.py": WHOLE,
     "tests/sim/work/test_groups.py": WHOLE,
     "tests/sim/work/test_requests.py": WHOLE,
-    # Real nodes
-    "tests/runtime/storage/test_state_dir.py": (
+    # The contract
+    "tests/contract/test_public_api_only.py": WHOLE,
+    "tests/contract/membership/test_basics.py": WHOLE,
+    "tests/contract/membership/test_members.py": WHOLE,
+    "tests/contract/membership/test_watch.py": WHOLE,
+    "tests/contract/membership/test_processes.py": "test_five_operations_on_three_processes",
+    "tests/contract/messages/test_basics.py": WHOLE,
+    "tests/contract/messages/test_order.py": WHOLE,
+    "tests/contract/messages/test_slow_readers.py": (
+        "test_small_queue_that_waits_loses_nothing_of_a_burst"
+    ),
+    "tests/contract/requests/test_basics.py": WHOLE,
+    "tests/contract/jobs/test_acks.py": WHOLE,
+    "tests/contract/jobs/test_queue_groups.py": WHOLE,
+    "tests/contract/jobs/test_finished.py": "test_next_read_finishes_a_job",
+    "tests/contract/jobs/test_prefetch.py": "test_busy_worker_holds_only_its_prefetch",
+    "tests/contract/lifecycle/test_start_and_close.py": WHOLE,
+    "tests/contract/storage/test_lasting_channels.py": (
         "test_lasting_channels_and_their_deletions_survive_a_restart"
     ),
-    "tests/runtime/test_prefetch.py": "test_busy_worker_holds_only_its_prefetch",
-    "tests/runtime/test_watch_channels.py": (
-        "test_added_and_deleted_channels_wake_the_readers_on_all_nodes"
-    ),
-    # Real processes, over TCP
-    "tests/cluster/membership/test_joins.py": "test_five_operations_on_three_processes",
-    # The other transports. `tests/api` has Redis and NATS.
+    # Encryption
     "tests/transport/broker/test_connection.py": "test_client_certificate",
-    "tests/cluster/membership/test_pipes.py": (
-        "test_closed_watch_has_the_joins_that_were_in_the_pipe"
-    ),
     "tests/transport/test_security.py": "test_nodes_with_one_secret_connect",
     # What is built on the API
     "tests/cli/test_verbs.py": "test_cli_pub_waits_for_the_first_member",
@@ -67,13 +65,11 @@ QUICK: Final = {
 decides, unless the test has the mark `slow`."""
 
 
-def tier_of(item: pytest.Item) -> str:
-    if item.get_closest_marker("slow"):
-        return "slow"
+def is_quick(item: pytest.Item) -> bool:
     file, function = item.nodeid.partition("::")[0], item.name.partition("[")[0]
     paths = [path for path in QUICK if _is_within(file, path)]
-    is_quick = paths and QUICK[max(paths, key=len)] in (WHOLE, function)
-    return "quick" if is_quick else "medium"
+    is_listed = bool(paths) and QUICK[max(paths, key=len)] in (WHOLE, function)
+    return is_listed and not item.get_closest_marker("slow")
 
 
 def has_quick_tests(file: str) -> bool:

@@ -287,7 +287,7 @@ async def test_close_ends_waits_and_removes_members_from_peers(setup):
         with pytest.raises(ClosedError):
             await here.publish("room", 1)
         assert await data(client, 1) == [item.data async for item in messages] == ["last"]
-        if "sharded" not in setup.name:
+        if here == here.node:
             with pytest.raises(ClosedError):
                 await client.get()
         else:

@@ -47,7 +47,7 @@ def _small() -> Iterator[None]:
         patch.setattr(publish_throughput, "WARM", 50)
         patch.setattr(publish_throughput, "RUN_S", 0.05)
         yield
-    forkserver._forkserver._stop()  # type: ignore[attr-defined]
+    forkserver._forkserver._stop()  # noqa: SLF001
 
 
 @pytest.fixture

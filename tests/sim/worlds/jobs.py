@@ -1,17 +1,14 @@
 """Random clusters that only work on jobs, on a mesh or, for every third seed, behind a broker.
 
 Their faults are often seconds apart. So the cluster is healthy in between, and the ledger then
-excuses nothing. To replay a seed, or to try many:
-
-    python -m tests.sim.worlds.jobs 0 100
+excuses nothing.
 """
 
-import sys
 from random import Random
 from typing import Final
 
 from crdtpubsub.config import Config
-from crdtpubsub.sim import CutMode, Violation, Weather, World
+from crdtpubsub.sim import CutMode, Weather, World
 from crdtpubsub.sim.jobs.workload import JobWork
 from crdtpubsub.sim.process import Process
 from tests.sim.worlds.broker import BrokerWorld
@@ -95,11 +92,3 @@ def run_jobs(seed: int, *, trace: bool = False) -> World:
     world.run_until_quiet()
     work.last_round()
     return world
-
-
-if __name__ == "__main__":
-    for number in range(*map(int, sys.argv[1:])):
-        try:
-            run_jobs(number)
-        except Violation as violation:
-            print(violation, flush=True)

@@ -1,12 +1,9 @@
 """Random clusters with slow readers, on a mesh or, for every third seed, behind a broker.
 
 A world has a few episodes. Each draws one or two *flows*, which are publishers and readers on
-channels of their own, and at most one fault. To replay a seed, or to try many:
-
-    python -m tests.sim.worlds.readers 0 100
+channels of their own, and at most one fault.
 """
 
-import sys
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
@@ -23,7 +20,7 @@ from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.delivery.pacing.grants import LAPSE_S
 from crdtpubsub._protocol.delivery.pacing.reader import MARK_SHARE
 from crdtpubsub.config import Config
-from crdtpubsub.sim import Violation, Weather, World
+from crdtpubsub.sim import Weather, World
 from crdtpubsub.sim.process import Process
 from crdtpubsub.sim.queue import Queue, Task
 from tests.sim.worlds.broker import BrokerWorld
@@ -366,11 +363,3 @@ def run_readers(seed: int, *, trace: bool = False) -> World:
     if any(process.dispatcher.pacing.is_in_use for process in world.running()):
         world.checks.fail("a node keeps credit, a line or a queue after the last reader has left")
     return world
-
-
-if __name__ == "__main__":
-    for number in range(*map(int, sys.argv[1:])):
-        try:
-            run_readers(number)
-        except Violation as violation:
-            print(violation, flush=True)

@@ -106,6 +106,8 @@ class Process:
     proxy_class = Proxy
     wrapper: tuple[str, ...] = ()
     """A command prefix for the interpreter, such as one that sets a namespace or limits."""
+    patience_s = WAIT_S
+    """How long the process may take to start, to answer and to exit."""
 
     def __init__(self, cluster: Cluster, name: str, flags: tuple[str, ...]) -> None:
         self.cluster = cluster
@@ -171,7 +173,7 @@ class Process:
         await self.ask("start")
         return self
 
-    async def ask(self, verb: str, *, patience_s: float = WAIT_S, **arguments: object) -> Any:
+    async def ask(self, verb: str, *, patience_s: float = 0, **arguments: object) -> Any:
         """Send a command to the child and return its answer.
 
         Raises:
@@ -193,10 +195,10 @@ class Process:
             raise Refused(answer["error"])
         return answer["result"]
 
-    async def _line(self, patience_s: float = WAIT_S) -> dict[str, Any]:
+    async def _line(self, patience_s: float = 0) -> dict[str, Any]:
         assert self._process is not None
         assert self._process.stdout is not None
-        async with asyncio.timeout(patience_s):
+        async with asyncio.timeout(patience_s or self.patience_s):
             line = await self._process.stdout.readline()
         if not line:
             raise Gone(f"{self.name} ended: {self.complaints()}")
@@ -263,7 +265,7 @@ class Process:
         assert self._process is not None
         assert self._process.stdin is not None
         self._process.stdin.close()
-        async with asyncio.timeout(WAIT_S):
+        async with asyncio.timeout(self.patience_s):
             code = await self._process.wait()
         await self.proxy.close()
         return code
