@@ -142,6 +142,16 @@ def test_top_names_the_worker_that_drops_and_the_one_that_is_stopped(tmp_path):
 
 
 @net
+def test_expired_message_counts_as_dropped():
+    with SyncNode(name="shop") as node, node.subscribe("room") as room:
+        node.publish("room", "stale", max_age_s=0.001)
+        time.sleep(0.01)
+        node.publish("room", "fresh")
+        assert room.get(timeout=WITHIN_S).data == "fresh"
+        top_json(lambda sample: [x.get("dropped") for x in sample["nodes"]] == [1])
+
+
+@net
 def test_channels_of_streams_share_one_row():
     with SyncNode() as node:
         scope = node.scope("crdtpubsub.streams")

@@ -10,7 +10,7 @@ from unittest.mock import patch
 import pytest
 
 from crdtpubsub import ClosedError, Codec, ConfigError, InvalidNameError, Node, SyncNode
-from crdtpubsub.coordination import Election, SyncElection, election_thread
+from crdtpubsub.coordination import Election, SyncElection, election_job, election_thread
 from tests.support.coroutines import async_test
 from tests.support.faults import stalled
 from tests.support.nodes import WAIT_S, in_a_child, local_nodes, nodes, until, wait_until
@@ -74,6 +74,31 @@ async def test_candidates_lead_one_after_the_other(sharded):
             await leader.__aexit__()
             assert (leader.is_leader, leader.leader) == (False, None)
             del ids[leader]
+
+
+@pytest.mark.parametrize("closed", [False, True])
+@async_test
+async def test_block_waits_for_a_cleanup_that_is_not_cancelled(closed, monkeypatch):
+    monkeypatch.setattr(election_job, "CANCEL_AGAIN_S", 0.001)
+    begun, cleaned = asyncio.Event(), []
+
+    async def job():
+        try:
+            begun.set()
+            await asyncio.Event().wait()
+        finally:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(asyncio.Event().wait(), 0.01)
+            await asyncio.sleep(0.1)
+            cleaned.append(True)
+
+    async with leading() as (node, election):
+        running = asyncio.create_task(election.run(job))
+        await begun.wait()
+        if closed:
+            await node.close()
+    assert cleaned
+    await running
 
 
 @async_test

@@ -3,6 +3,7 @@
 A peer that has lost its route is only cut off.
 """
 
+import asyncio
 import subprocess
 import sys
 from textwrap import dedent
@@ -171,3 +172,20 @@ async def test_first_burst_for_a_distant_seed_may_exceed_the_replay_log(caplog):
         numbers = [(await news.get(timeout=WAIT_S)).data[0] for _ in range(40)]
     assert numbers == list(range(40))
     assert caplog.messages == []
+
+
+@async_test
+async def test_node_that_starts_after_the_seed_gets_no_earlier_message():
+    """A new seed keeps its first messages, but only for nodes that ran before it."""
+    endpoint = f"tcp://127.0.0.1:{free_port()}"
+    async with Node(endpoint, seeds=[endpoint], wait_for_peers=False) as seed:
+        await seed.publish("room", "earlier")
+        await seed.flush()  # a message gets its time when its batch is sealed
+        await asyncio.sleep(0.01)  # start times are whole milliseconds
+        async with (
+            Node(seeds=[endpoint], wait_for_peers=False) as node,
+            node.subscribe("room") as room,
+        ):
+            await seed.wait_for("room", timeout=WAIT_S)
+            await seed.publish("room", "later")
+            assert (await room.get(timeout=WAIT_S)).data == "later"

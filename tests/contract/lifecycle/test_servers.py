@@ -6,10 +6,18 @@ import signal
 import pytest
 
 from crdtpubsub import Node
-from tests.contract.lifecycle.programs import TERMINATED, run
+from tests.contract.lifecycle.programs import (
+    TERMINATED,
+    expecting_bursts,
+    next_line,
+    outcome,
+    run,
+    started,
+)
 from tests.support.coroutines import async_test
 from tests.support.forking import python
 from tests.support.nodes import WAIT_S, until
+from tests.support.ports import free_port
 from tests.support.processes.cluster import ROOT
 from tests.support.systems import needs_linux
 
@@ -64,6 +72,48 @@ async def test_node_works_until_the_process_ends_and_then_leaves(case, expected,
         assert [(await news.get()).data for _ in expected] == expected
         await until(lambda: all(peer.state == "down" for peer in node.peers()))
         assert node.peers() == ()
+
+
+GUNICORN = """
+import gunicorn.app.base
+
+async def app(scope, receive, send):
+    await receive()
+    await send({{"type": "lifespan.startup.complete"}})
+    say("ready")
+    await receive()
+    burst()
+    await send({{"type": "lifespan.shutdown.complete"}})
+
+class Server(gunicorn.app.base.BaseApplication):
+    def load_config(self):
+        self.cfg.set("bind", "127.0.0.1:{port}")
+        self.cfg.set("loglevel", "critical")
+        self.cfg.set("worker_class", "{worker}")
+        self.cfg.set("post_worker_init", self.start_node)
+        if "{worker}" == "sync":
+            self.cfg.set("worker_exit", lambda _, worker: worker.pid == os.getpid() and burst())
+
+    def start_node(self, _worker):
+        SyncNode.shared()
+        if "{worker}" == "sync":
+            say("ready")
+
+    def load(self):
+        return app
+
+SyncNode.shared()
+Server().run()
+"""
+
+
+@pytest.mark.parametrize("worker", ["sync", "uvicorn.workers.UvicornWorker"])
+def test_gunicorn_stops_gracefully_with_a_node_in_each_process(worker):
+    pytest.importorskip("gunicorn")
+    with expecting_bursts(), started(GUNICORN.format(port=free_port(), worker=worker)) as master:
+        line = next_line(master)
+        master.terminate()
+        assert (line, *outcome(master)) == ("ready", 0, "")
 
 
 LEADER = """

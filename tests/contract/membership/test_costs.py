@@ -3,11 +3,13 @@
 Costs are interpreter steps, which do not depend on the machine's load.
 """
 
+from functools import partial
+
 import pytest
 
 from crdtpubsub import Node
 from tests.support.coroutines import async_test
-from tests.support.nodes import at_once
+from tests.support.nodes import WAIT_S, at_once, nodes
 from tests.support.steps import steps
 
 pytestmark = pytest.mark.net
@@ -64,3 +66,35 @@ async def cost_of_publish_after_join(tabs):
 @async_test
 async def test_publish_after_a_join_skips_the_members_without_a_queue():
     assert await cost_of_publish_after_join(1000) <= 1.3 * await cost_of_publish_after_join(50)
+
+
+async def cost_of_close_beside(rooms):
+    async with Node() as node:
+        everywhere, ann = node.client(), node.client()
+        await node.join_many([(f"room-{n}", everywhere) for n in range(rooms)])
+        await ann.join("room-7")
+        cost = steps(lambda: (ann.channels, at_once(ann.close())))
+        assert node.count("room-7") == 1
+    return cost
+
+
+@async_test
+async def test_closing_a_client_does_not_scan_other_rooms():
+    assert await cost_of_close_beside(1000) <= 1.3 * await cost_of_close_beside(FEW)
+
+
+@async_test
+async def test_local_members_are_found_without_reading_remote_ones():
+    costs: list[int] = []
+    async with nodes(2) as (here, there):
+        for count in (FEW, MANY):
+            mine, theirs = here.client(f"{count}"), (there.client() for _ in range(count))
+            await mine.join("room")
+            await there.join_many(("room", client) for client in theirs)
+            await here.synced(timeout=WAIT_S)
+            await there.synced(timeout=WAIT_S)
+            for node in (here, there):
+                found = node.local_members("room")
+                assert found == tuple(m for m in node.members("room") if m.node == node.id)
+            costs.append(steps(partial(here.local_members, "room")))
+    assert max(costs) < 150

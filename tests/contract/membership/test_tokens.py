@@ -7,11 +7,11 @@ from hypothesis import given
 
 from crdtpubsub import ConfigError, NotSeenError, Outcome, Token
 from tests.contract.membership.helpers import follow
-from tests.contract.setups import also_on
+from tests.contract.setups import also_on, only_on
 from tests.contract.watching import ids
 from tests.support.coroutines import async_test
 from tests.support.faults import stalled
-from tests.support.nodes import WAIT_S, joined, message, nodes
+from tests.support.nodes import PATIENT, WAIT_S, joined, message, nodes
 from tests.support.strategies import tokens
 
 pytestmark = pytest.mark.net
@@ -101,6 +101,19 @@ async def test_token_of_many_unconfirmed_leaves_fits_in_a_header(leaves):
         await here.publish("news", 1, headers={"token": text})
         await there.synced(Token.parse(text), timeout=WAIT_S)
         assert there.count("room") == leaves
+
+
+@pytest.mark.slow
+@only_on("sharded", reason="elsewhere the message carries the changes of its token")
+@async_test
+async def test_publisher_holds_its_message_for_a_silent_reader_instead_of_waiting(setup):
+    async with setup.scopes(2, config=PATIENT) as [here, there]:
+        reader = await joined(there, "ann", "news")
+        await follow("users", there)
+        async with stalled(there.node), asyncio.timeout(WAIT_S):
+            await here.client("bob").join("users", wait=False)
+            await here.publish("news", "changed", after=here.token())
+        assert await members_at_next_message(reader, there, "users") == ["bob"]
 
 
 @pytest.mark.slow

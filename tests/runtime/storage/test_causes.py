@@ -5,6 +5,8 @@ import errno
 import os
 import platform
 import struct
+import subprocess
+import sys
 import tempfile
 from pathlib import Path
 
@@ -13,6 +15,7 @@ import pytest
 from crdtpubsub import StorageError
 from crdtpubsub._runtime.storage import causes, database
 from crdtpubsub._runtime.storage.database import FILE_NAME
+from tests.support import tools
 from tests.support.nodes import WAIT_S, forked
 from tests.support.storage import added, checked_channels, stored_scope
 from tests.support.systems import needs_linux, needs_unix
@@ -142,3 +145,40 @@ def test_file_system_without_locks_is_named_without_the_long_wait(code, state, m
     text = error_in_child(state, lambda: fail_record_locks(code, fcntl_number))
     assert text.startswith(f"its file system cannot lock files ({os.strerror(code)});")
     assert [path.name for path in state.iterdir()] == [FILE_NAME]
+
+
+@pytest.mark.slow
+@pytest.mark.root
+@needs_linux("mount namespaces")
+@pytest.mark.parametrize(
+    ("command", "expected"),
+    [
+        ("cat /dev/zero > disk/filler", "No space left on device; free some space"),
+        ("(cd disk; touch $(seq 20))", "No space left on device; free some space or inodes"),
+        ("mount -o remount,bind,ro disk", "is on a read-only file system"),
+    ],
+    ids=["full", "no inodes", "read-only"],
+)
+def test_disk_that_cannot_be_written(command, expected, state):
+    if reason := tools.missing("unshare", "mount"):
+        pytest.skip(reason)
+    program = (
+        "from crdtpubsub._runtime.storage.stored_scope import Database, check_file; import pathlib;"
+        "check_file(Database(pathlib.Path('disk')))"
+    )
+    script = f"""
+        mkdir disk && mount -t tmpfs -o size=256k,nr_inodes=10 none disk && echo mounted || exit
+        cp {FILE_NAME} disk
+        {command} 2>/dev/null
+        "$0" -c "$1"
+    """
+    done = subprocess.run(
+        ["unshare", "--mount", "sh", "-c", script, sys.executable, program],
+        cwd=state,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    if done.stdout != "mounted\n":
+        pytest.skip("a small disk needs the right to mount")
+    assert expected in done.stderr.splitlines()[-1]
