@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from types import SimpleNamespace
@@ -506,3 +507,34 @@ async def test_new_candidate_outwaits_the_lease_of_a_node_that_does_not_answer()
         with pytest.raises(TimeoutError):
             await election.won(timeout=new.config.suspicion_min_s(1))
         await election.won(timeout=WAIT_S)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("woken_by", ["result", "timeout"])
+@async_test
+async def test_job_does_not_resume_after_a_pause(
+    woken_by: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The clock jumps, and the job is due before the election's thread has noticed."""
+    event, limits, resumed = asyncio.Event(), [], []
+
+    async def job() -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(None) as limit:
+                limits.append(limit)
+                await event.wait()
+        resumed.append(len(limits))
+
+    async with leading() as (_, election):
+        running = asyncio.create_task(election.run(job))
+        await until(lambda: limits)
+        clock, woken_at = election_thread.clock, time.monotonic()
+        monkeypatch.setattr(election_thread, "clock", lambda: clock() + 1000)
+        if woken_by == "result":
+            event.set()
+        else:
+            limits[0].reschedule(0)
+        await until(lambda: len(limits) == 2 or resumed)
+        assert 1 not in resumed
+        assert time.monotonic() - woken_at >= 2, "a successor needs time to reconnect"
+    await running

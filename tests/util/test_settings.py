@@ -72,6 +72,14 @@ def test_argument_expands_only_the_home_directory(home):
     assert read_bind("ipc://~x") == "ipc://~x"
 
 
+def test_django_worker_reads_a_quoted_advertised_address(monkeypatch):
+    pytest.importorskip("channels")
+    from crdtpubsub.django.ports import with_port_range  # noqa: PLC0415
+
+    monkeypatch.setenv("CRDTPUBSUB_ADVERTISE", '"tcp://web:7400"')
+    assert with_port_range({}, "tcp://*:7400")["advertise"] == "tcp://web:*"
+
+
 # ---------------------------------------------------------------- errors
 
 

@@ -77,6 +77,18 @@ async def test_messages_that_a_hung_peer_did_not_take_are_reported(caplog, state
     assert ": 100 for n1" in warning
 
 
+@async_test
+async def test_close_does_not_report_a_slow_peer_as_down(caplog):
+    async with nodes(2) as (node, slow), slow.subscribe("room"):
+        await node.wait_for("room", timeout=WAIT_S)
+        set_close_limit(node, 0.001)
+        async with stalled(slow):
+            node.publish_nowait("room", None)
+            await node.close()
+    await until(lambda: "closed, and dropped" in caplog.text)
+    assert ": 1 for n1\n" in caplog.text
+
+
 TRAFFIC = {
     "request": lambda node, _to, _n: node.request("service", None, timeout=1),
     "direct request": lambda node, to, _n: node.request(to, None, timeout=1),

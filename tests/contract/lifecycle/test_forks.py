@@ -4,6 +4,8 @@ import asyncio
 import contextlib
 import os
 import socket
+import subprocess
+import sys
 from functools import partial
 from pathlib import Path
 
@@ -104,3 +106,17 @@ async def test_forked_child_keeps_only_connections_that_are_not_ours():
             assert len(connections() - before) > len(kept) + 2
         await made[0].client("c").join("room")
         await made[1].wait_for("room", timeout=WAIT_S)  # their parent is not disturbed
+
+
+OPEN = "import os; print([n for n in range(4096) if os.path.lexists(f'/dev/fd/{n}')])"
+
+
+@needs_unix("/dev/fd")
+def test_program_that_is_started_inherits_nothing():
+    """Without `close_fds`, too: a server that restarts itself by `exec`, say."""
+    command = [sys.executable, "-c", OPEN]
+    before = subprocess.run(command, capture_output=True, check=True, close_fds=False)
+    with SyncNode("tcp://127.0.0.1:*") as node, SyncNode(seeds=[node.endpoint]) as other:
+        other.met(timeout=WAIT_S)
+        after = subprocess.run(command, capture_output=True, check=True, close_fds=False)
+    assert after.stdout == before.stdout

@@ -6,6 +6,7 @@ from functools import partial
 
 import pytest
 
+from crdtpubsub import ConfigError, SyncNode
 from tests.contract.helpers import data_of
 from tests.contract.messages.helpers import read
 from tests.support.coroutines import async_test
@@ -142,6 +143,21 @@ async def test_pending_counts_only_what_a_reader_gets(later, size, limits):
         assert room.client.dropped == here.stats().counters["expired"] == limits.count("s")
         assert [(await room.get(timeout=0)).data for _ in fresh] == fresh
         assert (room.client.pending, room.client.pending_bytes) == (0, 0)
+
+
+def test_limits_in_blocking_code():
+    with SyncNode() as node, node.subscribe("room", max_age_s=60) as room:
+        node.publish("room", 1, max_age_s=60)
+        node.send(node.members("room")[0], 2, max_age_s=60)
+        assert [room.get(timeout=WAIT_S).data for _ in range(2)] == [1, 2]
+        for call in (
+            lambda: node.client(max_age_s=0),
+            lambda: node.publish("room", 1, max_age_s=-1),
+            lambda: node.publish("room", 1, max_age_s=True, confirm=1),
+            lambda: node.send(node.members("room")[0], 1, max_age_s=float("nan")),
+        ):
+            with pytest.raises(ConfigError, match="max_age_s must be a positive number"):
+                call()
 
 
 # ---------------------------------------------------------------- in the send buffer

@@ -5,14 +5,14 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from crdtpubsub import Node, UnreachableError
+from crdtpubsub import Config, Node, UnreachableError
 from crdtpubsub._api.for_integrations.joining import silent_peers
 from crdtpubsub.asgi import Channels, TestClient, removals
 from tests.integrations.asgi.direct import await_in_thread, by_token
 from tests.integrations.asgi.logouts import CALLS, each_call_and_kind, ended
 from tests.support.brokers import Broker, linked
 from tests.support.coroutines import async_test
-from tests.support.faults import stalled
+from tests.support.faults import io_thread_busy, stalled
 from tests.support.internals import core_of
 from tests.support.lines import Line
 from tests.support.nodes import PATIENT, WAIT_S, nodes, until
@@ -91,6 +91,23 @@ async def test_worker_that_is_off_the_broker_is_unconfirmed(caplog):
             for call in CALLS.values():
                 with pytest.raises(UnreachableError, match=r"has not confirmed that .*: .*worker"):
                     await call(Channels(by_token, node=node), confirm=0.2)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("fixed_timeouts")
+@async_test
+async def test_logout_says_how_long_a_worker_is_hidden_and_that_the_others_confirmed():
+    async with nodes(2, config=Config(suspicion_max_mult=1)) as (lost, healthy):
+        here, there = (Channels(by_token, node=x) for x in (healthy, lost))
+        async with TestClient(here, token="ann") as ann, TestClient(there, token="eve") as eve:
+            await ann.join("room")
+            await eve.join("room")
+            await healthy.converged(timeout=WAIT_S)
+            with io_thread_busy(lost):
+                await until(lambda: healthy.peers()[0].state == "down", timeout=3 * WAIT_S)
+                words = r"'n0' is hidden, and has been for \d+ s .* other workers have confirmed"
+                with pytest.raises(UnreachableError, match=words):
+                    await here.disconnect("eve", confirm=WAIT_S)
 
 
 @pytest.mark.parametrize("call", ["publish", "remove", "disconnect"])

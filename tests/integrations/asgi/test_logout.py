@@ -2,6 +2,7 @@
 
 import asyncio
 from contextvars import Context
+from enum import Enum
 
 import pytest
 
@@ -211,3 +212,17 @@ async def test_a_task_that_authorize_has_started_can_disconnect_its_user():
         has_joined.set()
         assert await ann.disconnected() == 3000
         await asyncio.gather(*watchdogs)
+
+
+@async_test
+async def test_enum_members_count_as_their_values():
+    names = Enum("Names", {"ROOM": "room", "BOT": "bot"}, type=str)
+
+    async def authorize(join):
+        return Presence(names.BOT)
+
+    async with site(authorize=authorize) as (sockets, _), TestClient(sockets) as bot:
+        await bot.join("room")
+        assert await sockets.presences(names.ROOM) == {"bot": [{}]}
+        await sockets.remove(names.ROOM, names.BOT)
+        assert await bot.removed("room") is None

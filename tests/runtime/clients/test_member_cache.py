@@ -124,3 +124,15 @@ async def test_wait_for_never_returns_fewer_members(monkeypatch):
         monkeypatch.setattr(views_of(node), "count", overtaken)
         with pytest.raises(TimeoutError):
             await node.wait_for("room", timeout=0.05)
+
+
+@async_test
+async def test_members_of_a_hidden_node_are_in_no_long_list(monkeypatch):
+    monkeypatch.setattr("crdtpubsub._runtime.operations.views._BUILT_UNDER_LOCK", 0)
+    async with nodes(2) as (here, there):
+        await there.client("ann").join("room")
+        await here.client("bob").join("room")
+        await until(lambda: here.count("room") == 2)
+        with paused_and_hidden(here, there):
+            assert ids(here.members("room")) == ["bob"]
+        assert len(await here.wait_for("room", 2, timeout=WAIT_S)) == 2

@@ -6,6 +6,8 @@ from crdtpubsub._protocol.delivery.buffers.outbox import Outbox
 from crdtpubsub._protocol.delivery.outgoing import Outgoing
 from crdtpubsub._protocol.delivery.receipt import Receipt
 from crdtpubsub._protocol.engine.replication.departed_members import DepartedMembers
+from crdtpubsub._protocol.engine.replication.unknown import Need
+from crdtpubsub._protocol.engine.sharding.follows import REPEAT_S
 from crdtpubsub._protocol.wire.messages import QueueName
 from crdtpubsub.config import Config
 from crdtpubsub.errors import NoMembersError, UnreachableError
@@ -170,6 +172,38 @@ def test_resent_confirmed_messages_keep_their_order():
         world.run_for(0.05)
     world.run_for(5)
     assert numbers(worker) == [0, 1, 2]
+
+
+@pytest.mark.parametrize("sharded", [False, True])
+def test_only_a_sharded_scope_waits_for_the_groups_of_a_reconnecting_worker(sharded):
+    """A follow that is renewed while an owner is hidden forgets that owner's answer."""
+    world, caller, worker, _ = crew(1, sharded=sharded)
+    hide(world, 1)
+    world.run_for(REPEAT_S)
+    world.resume(1)
+    for _ in range(100):
+        world.run_for(0.0005)  # less than a round trip
+        if world.states(0)[1] != "down":
+            break
+    awaited = caller.engine.unknown("app", "jobs", Need.GROUPS).awaited
+    assert awaited == ([worker.node] if sharded else [])
+    caller.publish(*map(job, range(3)))
+    world.run_for(1)
+    assert not caller.engine.unknown("app", "jobs", Need.GROUPS).awaited
+    assert numbers(worker) == [0, 1, 2]
+
+
+@pytest.mark.parametrize("sharded", [False, True])
+def test_drain_routes_nothing_to_a_member_that_was_removed_after_its_listing(sharded):
+    world, caller, worker, _ = crew(1, group="", sharded=sharded)
+    worker.feed(lambda writer: writer.join("app", "jobs", "witness"))
+    rows = [*worker.engine.member_set("app").listing(worker.node)]
+    caller.remove("app", [(worker.node, "jobs", "worker")])
+    world.run_for(1)
+    worker.engine.replication.scopes["app"].departed.on_leaving(rows)
+    caller.publish(job(0))
+    world.run_for(1)
+    assert worker.delivered == [("witness", "jobs", b"0")]
 
 
 # ---------------------------------------------------------------- planted bugs

@@ -13,6 +13,8 @@ import pytest
 from crdtpubsub import ConfigError, Node, PeerDown
 from crdtpubsub._transport.broker import loop, tls
 from crdtpubsub._transport.broker.roster import CONFIRM_S, HEARTBEAT_S
+from crdtpubsub._transport.broker.tls import tls_context
+from crdtpubsub._transport.broker.urls import read_broker
 from crdtpubsub._util.system import SHORT_TMP
 from tests.support.brokers import KINDS, Broker
 from tests.support.coroutines import async_test
@@ -116,6 +118,24 @@ async def test_node_reconnects_with_a_replaced_authority(
             monkeypatch.setattr(tls, "monotonic", lambda: later_s)
             broker.start()
             await until(lambda: node.connected, timeout=3 * WAIT_S)
+
+
+def test_tls_context_is_kept_until_a_file_changes_or_its_period_ends(tmp_path, monkeypatch):
+    def context_at(now):
+        monkeypatch.setattr(tls, "monotonic", lambda: now)
+        return tls_context(url)
+
+    pem = write_certificate(tmp_path)
+    (url,) = read_broker(f"tls://localhost?ssl_ca_certs={pem}")
+    before = context_at(0.0)
+    assert context_at(0.0) is before
+    pem.write_bytes(pem.read_bytes() + b"\n")
+    assert context_at(0.0) is not before
+
+    (url,) = read_broker(f"tls://localhost?ssl_ca_path={tmp_path}")
+    before = context_at(0.0)
+    assert context_at(tls.RELOAD_S - 1) is before
+    assert context_at(tls.RELOAD_S) is not before
 
 
 @pytest.mark.parametrize(

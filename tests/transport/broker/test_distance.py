@@ -13,7 +13,7 @@ from tests.support.brokers import KINDS, brokered
 from tests.support.coroutines import async_test
 from tests.support.nodes import WAIT_S, until
 from tests.transport.broker.distant import SETUPS, secured_broker
-from tests.transport.broker.helpers import ROUND_TRIP_S, behind_a_line, daily, with_mutual_tls
+from tests.transport.broker.helpers import ROUND_TRIP_S, behind_a_line, daily, only, with_mutual_tls
 
 pytestmark = [pytest.mark.net, pytest.mark.slow, pytest.mark.timeout(120)]
 
@@ -51,6 +51,30 @@ async def test_first_subscribe_and_met_of_a_distant_node_miss_nothing(broker, ca
             assert {(await news.get(timeout=WAIT_S)).data for _ in range(2)} == {"near", "far"}
     assert not gaps
     assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
+
+
+@pytest.mark.nightly
+@only("nats")
+@async_test
+async def test_distant_subscriber_gets_a_gap_for_a_script_that_was_alone(broker, caplog):
+    """The second script waits for the subscriber, as the manual advises."""
+    gaps = []
+    async with (
+        distant_node(broker) as (far, line),
+        far.subscribe("room", on_gap=lambda: gaps.append(1)) as room,
+    ):
+        await line.close()
+        broker.kill()
+        await asyncio.to_thread(broker.start)
+        async with Node(broker=broker.url, wait_for_peers=False) as script:
+            assert (await script.publish("room", "missed")).members == 0
+        async with Node(broker=broker.url, wait_for_peers=False) as script:
+            await line.listen()
+            await script.wait_for("room", timeout=3 * WAIT_S)
+            assert (await script.publish("room", "awaited")).members == 1
+        assert (await room.get(timeout=WAIT_S)).data == "awaited"
+        assert gaps
+        assert f"{far.name}: connected to" in caplog.text
 
 
 @pytest.mark.nightly
