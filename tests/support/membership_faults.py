@@ -5,7 +5,6 @@ from itertools import product
 
 from crdtpubsub import Node
 from crdtpubsub._protocol.delivery.responses import requests
-from crdtpubsub._protocol.engine.membership import discovery
 from crdtpubsub._protocol.waits import removal
 from crdtpubsub.cli.demo.proxy import ProxyNetwork
 from tests.support.internals import core_of, reader_of, runtime_of
@@ -75,10 +74,6 @@ def shorten_removal_waits(monkeypatch, seconds):
     """Set how long a removal waits for an owner's members, and then for its confirmation."""
     monkeypatch.setattr(removal, "LEARN_MAX_S", seconds)
     monkeypatch.setattr(removal, "CONFIRM_MAX_S", seconds)
-
-
-def shorten_peer_timeout(monkeypatch, seconds):
-    monkeypatch.setattr(discovery, "patience_s", lambda _config: seconds)
 
 
 def never_retry_overdue_members(monkeypatch):

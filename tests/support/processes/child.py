@@ -14,11 +14,9 @@ import sys
 import threading
 import time
 from collections.abc import Awaitable, Callable
-from pathlib import Path
 from typing import Any
 
 from crdtpubsub import (
-    Address,
     Change,
     Client,
     Config,
@@ -63,11 +61,6 @@ class Child:
         self, channel: str, client: str, meta: object = None, queue: str | None = None
     ) -> None:
         await self.client(client).join(channel, meta=meta, queue=queue, wait=False)
-
-    async def join_deaf(self, channel: str, client: str) -> None:
-        """Add a member that never reads, and slows no publisher."""
-        self.clients[client] = self.node.client(client, overflow="drop_oldest")
-        await self.clients[client].join(channel)
 
     async def leave(self, channel: str, client: str, owner: str | None = None) -> bool:
         if owner is not None:
@@ -144,30 +137,6 @@ class Child:
     async def flush(self) -> None:
         await self.node.flush()
 
-    async def confirm_many(
-        self, channel: str, first: int, count: int, confirm: float
-    ) -> dict[str, list[int]]:
-        """Publish numbers concurrently with confirmation, and return the outcome of each."""
-        told: dict[str, list[int]] = {}
-        numbers = iter(range(first, first + count))
-
-        async def work() -> None:
-            for number in numbers:
-                receipt = await self.node.publish(channel, number, confirm=confirm)
-                for outcome in receipt.owners.values():
-                    word = "refused" if outcome.refused else str(outcome)
-                    told.setdefault(word, []).append(number)
-
-        await asyncio.gather(*(work() for _ in range(64)))
-        return told
-
-    async def count_up(self, channel: str, first: int, count: int) -> None:
-        """Publish consecutive numbers, spread over many frames."""
-        for number in range(first, first + count):
-            await self.node.publish(channel, number)
-            if number % BATCH == 0:
-                await asyncio.sleep(0.002)
-
     async def publish_nowait(self, channel: str, data: object) -> int:
         return self.node.publish_nowait(channel, data)
 
@@ -203,27 +172,6 @@ class Child:
 
     async def invite(self, channel: str, client: str, owner: str) -> None:
         await self.node.join(channel, Member(channel, client, NodeId(owner)), wait=False)
-
-    async def calls_back(self, channel: str, client: str) -> None:
-        """Add a member that sends to each address that it receives."""
-        self.clients[client] = caller = self.node.client(client)
-
-        async def call() -> None:
-            async for item in caller:
-                if isinstance(item, Message):
-                    to = Address.parse(str(item.data))
-                    await self.node.send(to, f"called back by {client}", confirm=20.0)
-
-        self.readers.append(asyncio.create_task(call()))
-        await caller.join(channel)
-
-    async def publish_address(self, channel: str, client: str) -> None:
-        await self.node.publish(channel, str(self.client(client).address))
-
-    async def stall_until(self, path: str) -> None:
-        """Hold up the event loop until that file exists."""
-        while not Path(path).exists():  # noqa: ASYNC240 - that is what is asked for
-            time.sleep(0.01)  # noqa: ASYNC251
 
     async def stall(self, seconds: float, burn: bool) -> int:
         """Block the event loop, with a busy loop if `burn`; return the iteration count."""
@@ -293,14 +241,6 @@ class Child:
     async def changes(self) -> list[list[object]]:
         return self.watched
 
-    async def join_in(self, scope: str, channel: str, client: str) -> None:
-        self.clients[client] = member = self.node.scope(scope).client(client)
-        self.readers.append(asyncio.create_task(self.read(member)))
-        await member.join(channel)
-
-    async def publish_in(self, scope: str, channel: str, size_bytes: int) -> int:
-        return (await self.node.scope(scope).publish(channel, b"x" * size_bytes)).members
-
     async def count_in(self, scope: str, channel: str) -> int:
         return self.node.scope(scope).count(channel)
 
@@ -328,12 +268,6 @@ class Child:
             await client.join(step.channel, wait=False)
         else:
             assert await client.leave(step.channel)
-
-    async def stop_churning(self) -> int:
-        """Stop the churn script and return the number of steps taken."""
-        assert self.churning is not None
-        self.churning.cancel()
-        return await self.churning
 
     # ---------------------------------------------------------------- greed
 

@@ -3,7 +3,6 @@
 import random
 from collections.abc import Iterator
 from dataclasses import dataclass
-from itertools import islice
 
 HOT_CHANNELS = 5
 
@@ -26,12 +25,3 @@ def steps(seed: int, clients: int, channels: int) -> Iterator[Step]:
         joins = pair not in present
         (present.add if joins else present.remove)(pair)
         yield Step(pair[0], f"room-{channel}", joins)
-
-
-def memberships_after(seed: int, clients: int, channels: int, taken: int) -> dict[str, set[str]]:
-    """Channel -> client ids, after that many steps of the script."""
-    held: dict[str, set[str]] = {}
-    for step in islice(steps(seed, clients, channels), taken):
-        members = held.setdefault(step.channel, set())
-        (members.add if step.joins else members.remove)(f"c{step.client}")
-    return {channel: members for channel, members in held.items() if members}

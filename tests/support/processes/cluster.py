@@ -35,7 +35,6 @@ STRICT: Final = ("-X", "dev", "-W", "error")
 WAIT_S: Final = 20.0
 """Longer than that of `tests.support.nodes`: it covers the start of a process."""
 POLL_S: Final = 0.005
-NODE_ID_BYTES: Final = 16
 
 NO_SUSPICION: Final = {"suspicion_mult": 200.0, "forget_after_s": 100_000.0}
 """Settings under which missed probes take longer than `WAIT_S` to hide a node.
@@ -57,27 +56,6 @@ async def equals(
         assert took_s < timeout, f"after {took_s:.1f} s {seen!r:.500}, not {expected!r:.500}"
         await asyncio.sleep(POLL_S)
     return time.monotonic() - began_s
-
-
-def assert_fast(measure: Callable[[], float], limit_s: float, tries: int = 10) -> None:
-    """Assert that one of several measurements is below the limit, apart from waits for a CPU.
-
-    A wait in the product adds time to every try. Load stretches only the computation.
-    """
-    took_s: list[float] = []
-    for _ in range(tries):
-        took_s.append(measure())
-        if took_s[-1] < limit_s or took_s[-1] - _wait_for_cpu_s() < limit_s:
-            return
-    raise AssertionError(f"not below {limit_s} s: {took_s}")
-
-
-def _wait_for_cpu_s(cpu_s: float = 0.15) -> float:
-    """Return how long a computation, as long as the exit of a process, now waits for a CPU."""
-    began_s, until_s = time.monotonic(), time.thread_time() + cpu_s
-    while time.thread_time() < until_s:
-        pass
-    return time.monotonic() - began_s - cpu_s
 
 
 def without_slowness(complaints: str) -> str:

@@ -7,9 +7,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from tests.support.processes.cluster import ROOT, STRICT, WAIT_S, Cluster, Process, without_slowness
-
-FILES = 160
+from tests.support.processes.cluster import ROOT, STRICT, WAIT_S, without_slowness
 
 
 @contextmanager
@@ -45,10 +43,3 @@ def without_interrupt(complaints: str) -> str:
     interrupt = r"Traceback \(most recent call last\):\n(?:[ \t].*\n|\n|During handling.*\n"
     interrupt += r"|Traceback.*\n|asyncio\.exceptions\.CancelledError\n)*KeyboardInterrupt\n?"
     return re.sub(interrupt, "", complaints)
-
-
-async def start_with_few_files(cluster: Cluster, name: str, seed: Process) -> Process:
-    """A node that may open few files."""
-    poor = cluster.processes.setdefault(name, cluster.make(name))
-    poor.wrapper = ("sh", "-c", f'ulimit -n {FILES}; exec "$@"', "sh")
-    return await poor.start([seed.endpoint])

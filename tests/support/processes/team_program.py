@@ -7,8 +7,6 @@ import json
 import logging
 import sys
 import threading
-import time
-from concurrent.futures import ThreadPoolExecutor
 
 import crdtpubsub
 from crdtpubsub import Config, QueueFullError, SyncNode
@@ -40,13 +38,6 @@ class Program:
         for job in jobs:
             self.scope.publish(CHANNEL, job)
 
-    def publish_and_exit(self, jobs, ending):
-        self.publish(jobs)
-        if ending != "exit":
-            getattr(self.node, ending)()
-        print("null", flush=True)
-        sys.exit()
-
     def flush(self):
         self.node.flush(timeout=WAIT_S)
 
@@ -58,12 +49,6 @@ class Program:
             except QueueFullError:
                 return job
         return count
-
-    def begin_flood(self, count, size_bytes):
-        self.flooding = ThreadPoolExecutor().submit(self.flood, count, size_bytes)
-
-    def end_flood(self):
-        return self.flooding.result()
 
     # ---------------------------------------------------------------- a worker
 
@@ -83,16 +68,6 @@ class Program:
 
     def jobs_begun(self):
         return self.begun
-
-    def jobs_queued(self):
-        return self.jobs.client.pending
-
-    def time_first_job(self):
-        """Join, take one job, and leave. Return the seconds until that job had arrived."""
-        began_at = time.monotonic()
-        with self.scope.subscribe(CHANNEL, queue="workers", prefetch=0) as jobs:
-            self.begun.append(jobs.get(timeout=WAIT_S).data)
-            return time.monotonic() - began_at
 
 
 if __name__ == "__main__":
