@@ -219,6 +219,14 @@ def test_names_from_other_nodes_stay_text_and_keep_the_width():
     assert plain_screen(crowded("name", "host"), 2, 1) == ["40"]
 
 
+@pytest.mark.parametrize("length", [1, 15, 34, 85])
+def test_partition_between_wide_names_loses_no_text(length: int) -> None:
+    words = f"{'東' * length} and {'西' * length} cannot reach each other"
+    sample = crowded("name", "host") | {"partitions": [{"words": words}]}
+    shown = "".join(plain_screen(sample, 80, 70))
+    assert words.replace(" ", "") in shown.replace(" ", "")
+
+
 def test_terminal_shows_markup_in_names_as_text(monkeypatch, capsys):
     monkeypatch.setenv("TERM", "xterm-256color")
     monkeypatch.delenv("NO_COLOR", raising=False)

@@ -1,4 +1,4 @@
-"""The channel layer waits for a healthy peer that is farther away than its limits on one host."""
+"""The integrations wait for a healthy peer that is farther away than their limits on one host."""
 
 import asyncio
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -9,8 +9,10 @@ pytest.importorskip("channels", reason="channels is not installed: pip install -
 
 
 from crdtpubsub import Node, Outcome
-from crdtpubsub._api.for_integrations import remove_members
+from crdtpubsub._api.for_integrations import remove_members, survey_nodes
+from crdtpubsub.asgi import Channels
 from crdtpubsub.django.peers import Peers
+from tests.integrations.asgi.direct import Raw, by_token
 from tests.support.coroutines import async_test
 from tests.support.lines import Line
 from tests.support.nodes import WAIT_S
@@ -54,3 +56,29 @@ async def test_django_gets_its_confirmations(caplog):
         assert await remove_members(here, [("room", ann.address)]) == 1
         assert not ann.channels
         assert (peers.silent(), caplog.messages) == (set(), [])
+
+
+@async_test
+async def test_survey_adds_the_round_trip_to_its_timeout():
+    async with distant_nodes() as (here, _):
+        reports = await survey_nodes(here, ROUND_TRIP_S / 2, same_host=True, census=False)
+        assert [report.reply is not None for report in reports] == [True, True]
+
+
+@async_test
+async def test_handler_answers_before_the_removal_that_it_has_requested():
+    async with distant_nodes() as (here, there), there.subscribe("admin") as requests:
+        sockets = Channels(by_token, node=here)
+
+        @sockets.on("quit")
+        async def ask_for_removal(_push):
+            return (await here.request("admin", "remove eve", timeout=WAIT_S)).data
+
+        async with Raw(sockets, "eve") as eve:
+            await eve.join("room")
+            eve.send("room", "quit")
+            request = await requests.get(timeout=WAIT_S)
+            await Channels(by_token, node=there).remove("room", "eve")
+            await request.reply({"done": True})
+            await eve.removed("room")
+            assert eve.replies() == ["ok"]

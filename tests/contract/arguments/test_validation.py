@@ -153,6 +153,16 @@ def test_errors_can_be_pickled(error):
 
 
 @async_test
+async def test_stats_can_be_pickled_and_copied():
+    async with Node() as node:
+        stats = node.stats()
+    there = pickle.loads(pickle.dumps(stats))
+    assert there == stats == copy.deepcopy(stats)
+    with pytest.raises(TypeError):
+        there.counters["frames"] = 0
+
+
+@async_test
 async def test_pickling_a_node_names_the_remedy():
     """Under `spawn` and `forkserver`, `multiprocessing` pickles the arguments of a process."""
     async with Node() as node, node.subscribe("room") as messages:

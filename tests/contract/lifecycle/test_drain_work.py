@@ -93,6 +93,21 @@ async def test_loops_finish_their_jobs_and_publish_the_results(source, loops, ca
     assert not caplog.records
 
 
+@async_test
+async def test_handler_finishes_its_batches():
+    def publish(batch):
+        for job in batch:
+            worker.publish_nowait("results", job.data)
+
+    async with backlog(0) as (boss, results, worker, jobs), asyncio.TaskGroup() as tasks:
+        for job in range(20_000):
+            await boss.publish("jobs", job)
+        await boss.flush()
+        tasks.create_task(jobs.handle(publish))
+        await worker.drain(timeout=FOR_EVER_S)
+        assert received(results) == 20_000
+
+
 @pytest.mark.parametrize("how", ["for", "handle"])
 def test_loops_of_other_threads_finish(how):
     started = threading.Event()

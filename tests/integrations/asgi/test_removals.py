@@ -95,6 +95,27 @@ async def test_a_removal_between_a_gap_and_the_rejoin_holds():
 
 
 @async_test
+async def test_a_removal_does_not_outlast_the_refusal_of_the_rejoin():
+    database = Database()
+    database.answered.set()
+    async with (
+        site(authorize=database.authorize) as (sockets, node),
+        TestClient(sockets, token="eve") as eve,
+    ):
+        await eve.join("room")
+        signal_gap(node)
+        await until(lambda: not node.count("web:room"))
+        database.banned.add("eve")
+        await sockets.remove("room", "eve")
+        with pytest.raises(PushError, match="unauthorized"):
+            await eve.join("room")
+        database.banned.clear()
+        await eve.join("room")
+        await sockets.publish("room", {})
+        assert await eve.receive("room") == {}
+
+
+@async_test
 async def test_a_worker_forgets_browsers_that_do_not_rejoin(monkeypatch):
     monkeypatch.setattr(admissions, "REJOIN_S", 0.0)
     rejoins, sockets = admissions.Rejoins(), WeakSet([socket := asyncio.Event()])

@@ -12,7 +12,7 @@ import pytest
 from crdtpubsub import Node
 from crdtpubsub.asgi import Presence, PushError, TestClient, shutdown
 from tests.integrations.asgi.client import browser
-from tests.integrations.asgi.direct import site
+from tests.integrations.asgi.direct import Raw, site
 from tests.integrations.asgi.workers import WAIT_S, workers
 from tests.support.coroutines import async_test
 from tests.support.nodes import until
@@ -63,6 +63,34 @@ async def test_sigterm_finishes_on_leave_and_is_no_crash(name, app, tmp_path):
         assert {(await leaves.get(timeout=WAIT_S)).data["key"] for _ in range(2)} == {"ann", "bob"}
         await until(lambda: all(peer.state == "down" for peer in node.peers()))
         assert node.peers() == ()
+
+
+@pytest.mark.tcp("its two sites are separate clusters")
+@async_test
+async def test_on_leave_ends_before_the_lifespan_of_a_wrapped_application():
+    steps: list[str] = []
+
+    async def on_leave(_):
+        await asyncio.sleep(0.01)
+        steps.append("on_leave")
+
+    async def app(_scope, receive, _send):
+        steps.append((await receive())["type"])
+
+    async def stop():
+        return {"type": "lifespan.shutdown"}
+
+    async with (
+        site(on_leave=on_leave) as (sockets, _),
+        site() as (other, _),
+        Raw(sockets, "ann") as ann,
+        TestClient(other, token="bob") as bob,
+    ):
+        await ann.join("room")
+        await sockets.wrap(app, "/socket")({"type": "lifespan"}, stop, None)
+        assert steps == ["on_leave", "lifespan.shutdown"]
+        await until(lambda: ann.close_code == 1012)
+        await bob.join("room")  # another server may run in this event loop
 
 
 @pytest.fixture

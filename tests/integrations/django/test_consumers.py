@@ -16,7 +16,9 @@ from channels.testing import WebsocketCommunicator
 from channels.utils import await_many_dispatch
 
 from crdtpubsub import Client, ClosedError
+from crdtpubsub._runtime.reports.throttle import SUBJECTS_MAX
 from crdtpubsub.django import inbox, local
+from crdtpubsub.django.addressing import READERS
 from tests.integrations.django.helpers import (
     DAY_S,
     HELLO,
@@ -244,6 +246,30 @@ async def test_a_consumer_may_wait_on_a_second_channel():
     await layer.send(reply_to, HELLO)
     assert await said(socket, "hello")
     await socket.disconnect(timeout=WAIT_S)
+
+
+@async_test
+async def test_the_only_reader_accepts_jobs_while_busy(later):
+    worker, command = server(0), server(1)
+    await worker.send("jobs", {"number": 0})
+    assert await got(worker, "jobs") == {"number": 0}
+    later(EXPIRY_S / 2)
+    await swept()
+    await command.send("jobs", {"number": 1})
+    await command.close()
+    assert await got(worker, "jobs") == {"number": 1}
+    later(2 * EXPIRY_S)
+    await swept()
+    assert (await scope_of()).count(READERS + "jobs") == 0
+
+
+@async_test
+async def test_channel_for_each_reply_does_not_flood_the_log(caplog):
+    layer = server()
+    for number in range(3 * SUBJECTS_MAX):
+        await layer.send(f"reply-{number}", HELLO)
+    await layer.close()
+    assert len(caplog.messages) == SUBJECTS_MAX
 
 
 @pytest.mark.parametrize("error", [RuntimeError, ClosedError])

@@ -6,11 +6,13 @@ from contextlib import asynccontextmanager
 from typing import NamedTuple
 
 import pytest
+from channels.exceptions import ChannelFull
 from websockets.asyncio.client import ClientConnection
 
 from crdtpubsub._protocol.engine.replication.silent_peers import SILENT_S
 from tests.integrations.django.helpers import (
     HELLO,
+    joined,
     node_of,
     server,
     wait_until_empty,
@@ -66,6 +68,21 @@ async def test_loss_to_a_worker_that_is_killed_during_a_pause_is_logged(call, ca
         await getattr(layer, call)(worker.consumer if call == "send" else "room", HELLO)
         worker.process.kill()
         await until(lambda: re.search(r"1 message\(s\) for .* may be lost", caplog.text))
+
+
+@async_test
+async def test_hung_worker_leaves_the_capacity_of_others_intact():
+    sender, healthy = server(0), server(1, capacity=1)
+    async with web_worker(sender, healthy) as worker:
+        channel = await joined(healthy, "room")
+        await healthy.send("jobs", HELLO)
+        await healthy.receive("jobs")
+        await sender.send("jobs", HELLO)
+        with paused(worker.process.pid):
+            await sender.group_send("room", said("hello"))
+            for full in (channel, "jobs"):
+                with pytest.raises(ChannelFull):
+                    await sender.send(full, HELLO)
 
 
 # ---------------------------------------------------------------- group_discard

@@ -238,6 +238,16 @@ async def test_first_emit_that_reaches_no_server_names_the_causes(write_only, ca
 
 
 @async_test
+async def test_warning_of_isolation_accepts_any_kind_of_logger(caplog):
+    adapter = logging.LoggerAdapter(logging.getLogger("shop"))
+    async with Node() as node:
+        await AsyncManager(write_only=True, logger=adapter, node=node).emit("news", 1)
+    (record,) = caplog.records
+    assert record.name == "shop"
+    assert "reached nobody" in record.getMessage()
+
+
+@async_test
 async def test_delivery_failures_are_logged_and_usage_errors_raised(caplog):
     async with Node("tcp://127.0.0.1:*") as node, servers("a", bind=node.endpoint) as (a,):
         sid = await a.connected("client")

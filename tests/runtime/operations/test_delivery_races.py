@@ -2,6 +2,8 @@
 
 import asyncio
 import threading
+from dataclasses import replace
+from functools import partial
 
 import pytest
 
@@ -11,11 +13,12 @@ from crdtpubsub._protocol.delivery.pacing import grants
 from crdtpubsub._protocol.engine.membership.doubts import Doubts
 from crdtpubsub._protocol.engine.messaging import accounting
 from crdtpubsub.names import DEFAULT_SCOPE
-from tests.contract.messages.helpers import read, running_worker
+from tests.contract.messages.buffers import PADDING, SMALL, behind_a_line, call_in_turn, numbers
+from tests.contract.messages.helpers import ANY_PORT, read, running_worker
 from tests.support.coroutines import async_test
 from tests.support.faults import stalled
-from tests.support.internals import engine_of, is_learning, runtime_of
-from tests.support.nodes import WAIT_S, nodes, until
+from tests.support.internals import core_of, engine_of, is_learning, runtime_of
+from tests.support.nodes import WAIT_S, joined, nodes, until
 from tests.support.processes.remote import networks
 
 pytestmark = pytest.mark.net
@@ -46,6 +49,27 @@ async def test_calls_wait_for_members_also_in_the_instant_when_a_dial_ends(kind,
             await until(lambda: not is_learning(script))
         assert worker.read(1) == ["job"]
     assert set(would_wait) == {True}
+
+
+@async_test
+async def test_starting_node_waits_at_a_full_replay_log():
+    config = replace(SMALL, publish_stall_s=0.02)
+    async with behind_a_line() as (line, there):
+        reader = await joined(there, "reader", "room")
+        line.silence()
+        async with Node(
+            ANY_PORT, seeds=[line.endpoint], config=config, wait_for_peers=False
+        ) as new:
+            buffers = core_of(new).sender
+            await until(buffers.is_replay_awaited)
+            burst = asyncio.create_task(call_in_turn(partial(new.publish, "room")))
+            await until(lambda: buffers.replay.overflows)
+            calls = [asyncio.create_task(new.publish("room", [-1, PADDING])) for _ in range(9)]
+            await until(lambda: buffers.replay.publications == 3 + len(calls))
+            assert not any(call.done() for call in (burst, *calls))
+            line.mend()
+            await asyncio.gather(burst, *calls)
+            assert await numbers(reader, 39) == [0, 1, 2, *[-1] * 9, *range(3, 30)]
 
 
 @async_test
