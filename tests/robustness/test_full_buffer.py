@@ -12,12 +12,13 @@ from crdtpubsub.coordination import request_all
 from crdtpubsub.streams import Streams
 from tests.robustness.interrupting import SPARED, breaks, check, everywhere, started
 from tests.robustness.staging import BUFFER_BYTES, SMALL, staged
+from tests.runtime.helpers import hold
 from tests.support.cancelling import cancelled_everywhere
 from tests.support.coroutines import async_test
 from tests.support.gaps import GAP
 from tests.support.internals import core_of, runtime_of
 from tests.support.interrupts import interrupted
-from tests.support.nodes import WAIT_S, message, until
+from tests.support.nodes import PATIENT, WAIT_S, message, nodes, until
 
 pytestmark = [
     pytest.mark.net,
@@ -214,3 +215,23 @@ async def test_closing_the_node_ends_every_wait_in_line():
             assert not (await calls.pop("confirmed")).complete
             for receipt in await asyncio.gather(*calls.values()):
                 assert (receipt.members, receipt.owners) == (0, {there.id: Outcome.REFUSED_LAGGING})
+
+
+@async_test
+async def test_peers_that_share_the_budget_lose_nothing_in_a_pause():
+    config = replace(PATIENT, outboxes_bytes_max=17 * 1024 * 1024)
+    async with nodes(3, config=config) as (here, *others):
+        lines, sends, data = core_of(here).sender.lines, [], bytes(256 * 1024)
+        addresses = [node.client().address for node in others]
+        for node in others:
+            hold(here, node, held=True)
+        counters = core_of(here).counters
+        while len(lines) < len(others):
+            sends += [asyncio.create_task(here.send(to, data, confirm=WAIT_S)) for to in addresses]
+            await asyncio.sleep(0)
+        excess_bytes = len(others) * 2 * len(data)
+        assert here.stats().counters["outboxes_bytes"] <= config.outboxes_bytes_max + excess_bytes
+        for node in others:
+            hold(here, node, held=False)
+        assert all(receipt.complete for receipt in await asyncio.gather(*sends))
+        assert counters["internal_errors"] == 0

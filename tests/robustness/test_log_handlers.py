@@ -63,6 +63,16 @@ def test_node_runs_and_closes_while_logging_is_locked(
     wait_until(lambda: "something_new" in caplog.text)
 
 
+def test_handler_may_close_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(logs, "CLOSE_MAX_S", 10 * WAIT_S)  # a wait for itself would show
+    monkeypatch.setattr("crdtpubsub._runtime.runtime.CLOSE_WAIT_MAX_S", 10 * WAIT_S)
+    returned = []
+    with SyncNode(BIND) as node, handled_by(lambda _: returned.append(node.close())):
+        cause_warning(node)
+        wait_until(lambda: returned)
+        wait_until(runtime_of(node).stopped)
+
+
 @pytest.mark.parametrize("error", [ValueError, SystemExit, asyncio.CancelledError])
 def test_logging_continues_after_a_handler_failed(
     error: type[BaseException], capsys: pytest.CaptureFixture[str]

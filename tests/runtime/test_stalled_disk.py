@@ -13,7 +13,7 @@ import pytest
 from crdtpubsub import Node
 from crdtpubsub._runtime.io.scanner import Scanner
 from crdtpubsub._transport import accept
-from crdtpubsub._transport.discovery.local import RUNTIME_DIR
+from crdtpubsub._transport.discovery.local import RUNTIME_DIR, LocalEntry
 from tests.support.coroutines import async_test
 from tests.support.disks import disk  # noqa: F401
 from tests.support.forking import python
@@ -162,6 +162,33 @@ async def test_lack_of_descriptors_does_not_wait_for_the_disk(stalled, monkeypat
             await exchange(a, b)
             await exchange(b, a)
         await until(lambda: socket_of(a).is_symlink() == pauses)
+
+
+@pytest.mark.slow
+@async_test
+async def test_stall_right_after_a_scan_has_restored_files_delays_nothing(
+    stalled, monkeypatch, caplog
+):
+    scanned = threading.Event()
+    has_stalled = threading.Event()
+    announce = LocalEntry.announce
+
+    def announce_and_wait(*arguments):  # the last step of a scan that has restored files
+        announce(*arguments)
+        scanned.set()
+        has_stalled.wait(WAIT_S)
+
+    async with local_nodes(1, replace(PATIENT, discovery_interval_s=1000)) as (a,):
+        monkeypatch.setattr(LocalEntry, "announce", announce_and_wait)
+        socket_of(a).with_suffix(".pipe").unlink()
+        socket_of(a).unlink()
+        await until(scanned.is_set)
+        with stalled():
+            has_stalled.set()
+            await until(lambda: "was deleted, and is restored" in caplog.text)
+            async with Node("tcp://127.0.0.1:*", seeds=[a.endpoint], wait_for_peers=False) as late:
+                await late.met(1, timeout=WAIT_S)
+                await exchange(late, a)
 
 
 @pytest.mark.slow

@@ -275,6 +275,27 @@ async def test_drain_hands_over_the_only_copies(wait):
 
 
 @async_test
+async def test_drain_that_times_out_fails_the_open_streams(caplog):
+    async with cluster(2) as (a, b), a.node.subscribe("jobs") as jobs:
+
+        async def work():
+            async for _ in jobs:
+                async with a.writer("s") as writer:
+                    await writer.append(1)
+                    await asyncio.Event().wait()
+
+        working = asyncio.create_task(work())
+        await a.node.publish("jobs", None)
+        await anext(b.read("s"))
+        await a.node.drain(timeout=8)  # which leaves a second for the hand-over
+        working.cancel()
+        await asyncio.wait([working])
+        assert await outcome(b.read("s")) == ([1], "failed")
+    assert "1 loop(s) still worked" in caplog.text
+    assert "1 open writer(s)" in caplog.text
+
+
+@async_test
 async def test_drain_that_times_out_passes_unread_requests_on():
     async def work(streams, jobs):
         async for job in jobs:
@@ -304,6 +325,23 @@ async def test_drain_warns_if_a_hung_keeper_prevents_the_hand_over(caplog):
         with b.service.store.lock, suppress(DrainError):  # stops the thread of `b`
             await a.node.drain(timeout=1)
     assert "before Streams had handed its streams over" in caplog.text
+
+
+@async_test
+async def test_last_job_of_a_draining_worker_reads_live_streams():
+    async with cluster(2) as (a, b), a.node.subscribe("jobs") as jobs, b.writer("s") as writer:
+        await a.node.publish("jobs", None)
+        early, reader = asyncio.create_task(anext(a.read("s"))), a.read("s")
+        live = directory.live_channel(b.log("s").epoch)
+        await b.scope.wait_for(live, timeout=WAIT_S)
+        async for _ in jobs:
+            await a.node.drain(timeout=WAIT_S, wait=False)
+            late = asyncio.create_task(anext(reader))
+            await b.scope.wait_for(live, 2, timeout=WAIT_S)  # it has caught up
+            await writer.append(1)
+            assert (await late).data == 1
+            await early
+        assert early.result().data == 1
 
 
 def test_blocking_api_with_threads_and_a_fork():

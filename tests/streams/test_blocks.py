@@ -11,6 +11,7 @@ import pytest
 from crdtpubsub import ClosedError, SyncNode
 from crdtpubsub.names import STREAMS_SCOPE
 from crdtpubsub.streams import SyncStreams, service
+from crdtpubsub.streams.copies import Copies
 from crdtpubsub.streams.directory import live_channel
 from tests.streams.helpers import (
     WAIT_S,
@@ -73,6 +74,23 @@ async def test_last_keeper_block_hands_over_what_other_blocks_have_left():
             await second.aclose()
             assert held(successor) == dict.fromkeys(names, 3)
             assert sorted(held(server)) == sorted(names[10:])
+
+
+@async_test
+async def test_node_that_closes_with_a_sole_leftover_warns(caplog, monkeypatch):
+    review, reviewed = Copies.review, set()
+
+    async def record(self, *logs):
+        await review(self, *logs)
+        reviewed.add(self.had_other_keepers)
+
+    monkeypatch.setattr(Copies, "review", record)
+    async with new_node() as worker:
+        async with cluster(1):
+            ended = await task(worker, "s", [1], keepers=1)
+            await until(lambda: True in reviewed)  # a node that never saw a keeper does not warn
+        await until(lambda: not ended.log("s").has_copy)
+    await until(lambda: "1 stream(s), such as 'stream:s', end with this node" in caplog.text)
 
 
 @async_test

@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 from crdtpubsub._protocol.delivery.buffers.admission import Admission
 from crdtpubsub._protocol.delivery.buffers.batch import batch_in
 from crdtpubsub._protocol.delivery.buffers.queues import Turn
+from crdtpubsub._protocol.engine.membership.peers import RelayedAcks
 from crdtpubsub._protocol.wire.envelope import ANSWER_ENVELOPE
 from crdtpubsub.config import Config
 from tests.protocol.delivery.pair import GAP, MIB, Publisher
@@ -62,6 +63,15 @@ def test_line_waits_until_its_peer_has_been_down_for_ten_seconds():
     assert full.peer.got == [GAP, 3]
     full.publisher.publish(full.peer, size=2 * MIB)
     assert isinstance(full.publish(), Turn)
+
+
+def test_line_waits_for_ten_seconds_if_its_peer_answers_only_through_others():
+    full = FullBuffer()
+    full.peer.unlink(visible=True)
+    full.peer.relayed = RelayedAcks(count=1)
+    assert (full.waiting_at(9.9), full.waiting_at(10)) == (2, 0)
+    assert [turn.refused for turn in full.turns] == [True, True]
+    assert full.publish() is False
 
 
 def test_visible_peer_that_takes_nothing_costs_one_wait():

@@ -120,3 +120,11 @@ def test_log_keeps_the_newest_and_counts_the_rest() -> None:
     assert (log.bytes, log.publications, log.dropped) == (100, 30, 2970)
     log.add(logged(bytes(500)))
     assert (log.bytes, log.publications, log.dropped) == (500, 1, 3000)
+
+
+def test_log_drops_nothing_before_a_publisher_could_wait() -> None:
+    log = ReplayLog(100)
+    for size in (50, 100):
+        assert not log.full
+        log.add(logged(bytes(size)))
+    assert (log.bytes, log.dropped, log.full) == (150, 0, True)

@@ -80,6 +80,30 @@ def test_wait_goes_on_when_the_link_breaks() -> None:
     assert reader.got == [0, 1, 2]
 
 
+@pytest.mark.parametrize("shared", [False, True])
+@pytest.mark.parametrize("read_count", range(10))
+def test_reader_is_not_refused_when_silent_peers_shrink_its_share(
+    read_count: int, shared: bool
+) -> None:
+    """After `read_count` messages, the I/O thread runs only while the publisher waits."""
+    publisher = Publisher(SMALL_BUDGET)
+    reader, *silent = [publisher.add_peer() for _ in range(11)]
+    outbox = publisher.sender.links[reader.endpoint].outbox
+    outbox.window.bytes = outbox.window.bytes_max
+    receivers = [[reader, x] if i % 2 else [x, reader] for i, x in enumerate(silent)]
+    if not shared:
+        receivers = [[reader]] * 5 + [[peer] for peer in silent]
+    expected = []
+    for to in receivers * 2:
+        numbers = publisher.publish(*to, size=1_000_000)
+        expected += numbers if reader in to else ()
+        if publisher.count <= read_count:
+            reader.exchange()
+        wait_for_room(publisher, reader)
+    reader.settle()
+    assert reader.got == expected
+
+
 @pytest.mark.parametrize("size", [100_000, 7_000_000])
 def test_queue_exceeds_its_limit_by_one_message_at_most(size: int) -> None:
     """The publisher never waits, and the peer acknowledges one frame between pauses."""

@@ -123,6 +123,31 @@ def test_absent_peers_yield_their_memory_to_a_live_peer(shared: bool) -> None:
     assert publisher.memory_bytes == 0
 
 
+@pytest.mark.parametrize("hidden", [False, True])
+def test_paused_peers_keep_their_messages_and_leave_room_for_a_live_one(hidden: bool) -> None:
+    budget_bytes = 17 * MIB
+    publisher = Publisher(Config(outboxes_bytes_max=budget_bytes))
+    live, *paused = [publisher.add_peer() for _ in range(6)]
+    for peer in paused:
+        publisher.now += 1
+        publisher.sender.backpressure.stall(peer.id)
+        if hidden:
+            peer.unlink(down_s=0)
+    published = {peer: list[int]() for peer in (live, *paused)}
+    for peer in paused * 40:
+        published[peer] += publisher.publish(peer, size=100_000)
+    assert all(peer.refused for peer in paused)  # a caller that can wait would stand in line
+    for _ in range(30):
+        published[live] += publisher.publish(live, size=1_000_000)
+        assert 13 * MIB < publisher.memory_bytes <= budget_bytes
+        live.exchange()
+    assert not live.refused
+    for peer, numbers in published.items():
+        peer.settle()
+        assert [x for x in peer.got if x != GAP] == [x for x in numbers if x not in peer.refused]
+    assert publisher.memory_bytes == 0
+
+
 @pytest.mark.parametrize("in_flight", [0, 2])
 @pytest.mark.parametrize(("field", "bits"), [("published", 64), ("flags", 8)])
 def test_one_flipped_bit_blocks_no_link(field: str, bits: int, in_flight: int) -> None:

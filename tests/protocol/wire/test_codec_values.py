@@ -275,6 +275,12 @@ def test_array_in_a_derived_field_is_compared_in_full() -> None:
     assert through(samples).values[2500] == 1
 
 
+@pytest.mark.parametrize("fold", [0, 1])
+def test_subclass_of_datetime_is_accepted_in_the_hour_that_repeats(fold: int) -> None:
+    sent = Moment(2026, 10, 25, 2, 30, fold=fold, tzinfo=ZoneInfo.no_cache("Europe/Berlin"))
+    assert through(sent).isoformat() == sent.isoformat()
+
+
 def test_time_zone_without_a_name_or_unknown_to_the_reader_arrives_as_its_offset() -> None:
     summer = datetime(2026, 7, 1, 12, tzinfo=Seasonal())
     assert through(summer).isoformat() == "2026-07-01T12:00:00+02:00"
@@ -369,3 +375,9 @@ def test_field_keeps_an_enum_that_is_defined_later_or_has_an_alias() -> None:
     codec = Codec.standard(Match, Side)
     match = Match(*[Side.HOME] * 4)
     assert repr(unpack(pack(match, codec=codec), codec.object_hook)) == repr(match)
+
+
+def test_field_with_an_unregistered_enum_arrives_as_its_value() -> None:
+    codec = Codec.standard(Seat, Rank)
+    seat = unpack(pack(Seat(Team.RED, Rank.FIRST), codec=codec), codec.object_hook)
+    assert (type(seat.team), type(seat.rank)) == (str, Rank)

@@ -208,6 +208,14 @@ def test_reader_waits_in_line_for_the_lock(batched):
         assert not holder.submit(lock.held_here).result()
 
 
+def test_batch_that_begins_while_its_client_closes_is_not_read():
+    mailbox = Mailbox()
+    mailbox.shut()
+    mailbox.has_batch = True
+    mailbox.forget()
+    assert (mailbox.take(), mailbox.take_many(9)) == (None, [])
+
+
 # ---------------------------------------------------------------- the causes of gaps
 
 

@@ -18,7 +18,7 @@ from crdtpubsub._protocol.wire.encode import encode_record, frame
 from crdtpubsub._protocol.wire.header import cluster_tag
 from crdtpubsub._runtime.clients.mailbox import ClientOptions, Mailbox
 from crdtpubsub._runtime.io import thread as loop
-from crdtpubsub._transport.base import BrokerState, Connected, Disconnected, FrameIn
+from crdtpubsub._transport.base import BrokerState, Connected, Disconnected, FrameIn, Writable
 from crdtpubsub.names import DEFAULT_SCOPE
 from tests.protocol.engine.helpers import batch
 from tests.support.coroutines import async_test
@@ -214,3 +214,17 @@ async def test_turn_counts_the_work_of_the_thread_but_not_its_sleep():
         core.transport.poll = lambda *x: turns_s.append(core.sender.turn_s) or poll(*x)
         core.wakeups.call_soon("notes", partial(sleep, 0.2), wake=True)
         await until(lambda: turns_s and max(turns_s) >= 0.1 and turns_s[-1] < 0.05)
+
+
+def test_link_that_drains_while_the_node_closes_gets_the_goodbye(monkeypatch):
+    """It drains in the last iteration of the I/O thread."""
+    here = SteppedNode()
+    here.room = False
+    here.join("hall")
+    here.finish()
+    here.room = True
+    monkeypatch.setattr(loop, "TURN_S", 0.0)
+    here.turn(here.frame_of(*here.large_deltas), Writable(PEER_ENDPOINT))
+    assert here.left()
+    here.loop.shut_down()
+    assert msg.Goodbye() in here.sent

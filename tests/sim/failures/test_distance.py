@@ -225,6 +225,18 @@ def test_stale_address_among_the_seeds_causes_no_warning():
     assert warnings(world) == []
 
 
+def test_new_node_stops_waiting_for_a_named_node_that_has_closed():
+    world = settled(weather=Weather(delay_s=0.01))
+    new = world.add_node()
+    cluster = world.slots[new].engine.cluster
+    seconds_until(world, lambda: cluster.unverified_peers)
+    seconds_until(world, lambda: cluster.links[world.slots[2].endpoint].connected)
+    end_pod(world, 2)
+    assert met(world, new) < CONNECT_S
+    assert cluster.doubts.missing_nodes() == []
+    assert_no_trouble(world)
+
+
 # ---------------------------------------------------------------- connected peers
 
 
@@ -254,6 +266,16 @@ def test_subscribe_takes_one_round_trip_and_asks_once(world_type, hops, per_s):
     ledger_questions = 3 * round(3.0 / SEAL_S)  # of three nodes, in the 3 s of subscribing
     assert sum(x.sent["Ask"] for x in world.slots) - asked <= 3 * per_s + ledger_questions
     assert_no_trouble(world)
+
+
+def test_answer_that_finds_a_round_unsent_measures_no_round_trip():
+    world = settled()
+    begin(world, 0, "first")
+    world.run_for(ROUND_TRIP_S - 0.002)
+    begin(world, 0, "second")
+    world.slots[0].feed(lambda writer: writer.join_acks.ask_again(world.slots[1].node))
+    world.run_for(1.0)
+    assert world.slots[0].engine.cluster.round_trips.to(world.slots[1].node) >= ROUND_TRIP_S
 
 
 def test_request_waits_for_a_connection_that_takes_seconds_to_replace():

@@ -158,6 +158,19 @@ def test_job_that_arrives_after_its_owners_end_is_adopted():
     assert [run.ending for run in worker.runs] == [Ending.FAILED, Ending.FINISHED]
 
 
+@each_medium
+@pytest.mark.parametrize("earlier_jobs", [0, 1])
+def test_job_on_its_way_to_a_node_that_closes_is_not_redelivered(earlier_jobs, world_type):
+    world = cluster(2, world_type=world_type)
+    leaver = add_worker(world, WORKER, prefetch=None)
+    backlog(world, earlier_jobs, work_s=0.0)
+    publish(world, PUBLISHER, job("late"))
+    close(world, leaver)
+    successor = add_worker(world, PUBLISHER, prefetch=None)
+    world.run_for(5.0)
+    assert [(run.redelivered, run.job.failures) for run in successor.runs] == [(False, 0)]
+
+
 def test_unread_job_of_a_closed_worker_expires():
     world = cluster(2)
     leaver = add_worker(world, WORKER, prefetch=None)

@@ -74,3 +74,12 @@ def test_flush_waits_while_the_only_other_node_reconnects(is_confirmed):
     world.crash(PUBLISHER)
     world.run_for(5.0)
     assert names(worker) == ["a"]
+
+
+def test_flush_waits_for_a_confirmed_job_that_is_lent_to_a_silent_worker():
+    world = cluster(3, config=BRIEF)
+    add_worker(world, SILENT, prefetch=None)
+    backlog = begin_flush(world, is_confirmed=True, confirm_s=60.0)
+    world.run_for(20.0)
+    assert not backlog.is_settled()
+    assert backlog.undelivered() == {world.slots[SILENT].node: 1}

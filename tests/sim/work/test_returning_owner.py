@@ -148,6 +148,23 @@ def test_owner_that_ends_just_after_its_return_loses_no_job(is_killed, after_s):
     assert sorted(finished(*away.workers)) == [*range(60)]
 
 
+def test_adopter_keeps_what_it_yields_as_backups():
+    world = cluster(3, config=BRIEF)
+    busy = add_worker(world, 1)
+    publish(world, PUBLISHER, job(0, 30.0), *[job(n, size_bytes=2**18) for n in range(1, 60)])
+    world.run_for(3.0)
+    world.pause(PUBLISHER)
+    world.run_for(AWAY_S)
+    adopted = jobs_at(busy.process).table.jobs
+    assert len(adopted) == 60
+    world.resume(PUBLISHER)
+    run_finely_until(world, lambda: len(adopted) <= 1)
+    assert not finished(busy)
+    world.crash(PUBLISHER)
+    world.run_for(30.0)
+    assert finished(busy) == Counter(range(60))
+
+
 def test_reclaim_that_is_read_after_the_owners_end_loses_no_job():
     world = cluster(2, config=BRIEF)
     busy = add_worker(world, 1)
@@ -184,6 +201,23 @@ def test_job_that_starts_during_the_return_keeps_an_owner(before_s):
     assert sorted(finished(busy, leaver, successor)) == [1, 2, 3]
 
 
+def test_unread_jobs_that_the_adopter_has_moved_are_not_lent_twice():
+    world = cluster(4, config=BRIEF)
+    first = add_worker(world, 1, prefetch=None)
+    publish(world, PUBLISHER, *[job(n, 3.0) for n in range(60)])
+    world.run_for(0.3)
+    world.pause(PUBLISHER)
+    second = add_worker(world, 2, prefetch=None)
+    world.run_for(AWAY_S)
+    assert len(second.unread) > 5
+    third = add_worker(world, 3, prefetch=None)
+    world.resume(PUBLISHER)
+    world.run_for(90.0)
+    counts = finished(first, second, third)
+    assert sorted(counts) == [*range(60)]
+    assert counts.total() <= 60 + 3, "only the jobs that ran at the return may run again"
+
+
 @pytest.mark.parametrize("mode", [CutMode.BREAK, *slow(CutMode.DROP)])
 def test_job_that_the_other_side_has_finished_is_redelivered(mode):
     world = cluster(3, config=BRIEF)
@@ -196,6 +230,54 @@ def test_job_that_the_other_side_has_finished_is_redelivered(mode):
     near = add_worker(world, 2)
     world.run_for(10.0)
     assert {run.redelivered for run in near.runs} == {True}
+
+
+def test_new_worker_that_is_reached_before_the_adopter_repeats_no_job():
+    world = cluster(3, config=BRIEF)
+    far = add_worker(world, 1)
+    publish(world, PUBLISHER, *[job(n, 0.05) for n in range(40)])
+    world.run_for(0.3)
+    world.partition([PUBLISHER], mode=CutMode.BREAK)
+    world.run_for(30.0)
+    near = add_worker(world, 2)
+    world.heal(keep=[(PUBLISHER, 1), (1, PUBLISHER)])
+    post = jobs_at(world.slots[PUBLISHER]).post
+    world.run_until(lambda: post.is_linked(near.process.node), within=30.0)
+    world.run_for(0.5)
+    world.heal()
+    world.run_for(AWAY_S)
+    assert (finished(far), near.runs) == (Counter(range(40)), [])
+
+
+@pytest.mark.parametrize("prefetch", [None, 0])
+def test_adopter_drops_what_the_owner_has_had_finished_on_its_side(prefetch):
+    world = cluster(3, config=BRIEF)
+    slow_worker = add_worker(world, 1)
+    publish(world, PUBLISHER, job(0, 60.0), *[job(n) for n in range(1, 20)])
+    world.run_for(0.3)
+    world.partition([1], mode=CutMode.BREAK)
+    near = add_worker(world, 2, prefetch)
+    world.run_for(AWAY_S)
+    assert (len(finished(near)), len(jobs_at(world.slots[1]).table.jobs)) == (19, 20)
+    world.heal()
+    world.run_for(60.0)
+    assert finished(slow_worker) == Counter([0])
+
+
+def test_job_that_ends_just_after_the_return_is_not_repeated():
+    world = cluster(3, config=BRIEF)
+    first = add_worker(world, 1)
+    publish(world, PUBLISHER, job(0, 1.0), job(1, AWAY_S))
+    world.run_for(0.3)
+    world.pause(PUBLISHER)
+    world.run_until(lambda: len(first.runs) == 2, within=AWAY_S)
+    idle = add_worker(world, 2)
+    world.run_for(AWAY_S - 1.0)
+    world.resume(PUBLISHER)
+    world.run_until(lambda: len(finished(first)) == 2, within=1.5)
+    first.close()  # its node would know that the job is finished
+    world.run_for(AWAY_S)
+    assert (finished(first), idle.runs) == (Counter([0, 1]), [])
 
 
 def adopter_of_waiting_jobs():

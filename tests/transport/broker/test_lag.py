@@ -10,6 +10,7 @@ from crdtpubsub._transport.base import Unheard
 from crdtpubsub._transport.broker import lag
 from crdtpubsub._transport.broker.lag import PATIENCE_MIN_S, BrokerLag
 from crdtpubsub._transport.broker.roster import (
+    CALL,
     CHECK,
     HEARTBEAT,
     UNHEARD_S,
@@ -63,6 +64,20 @@ def test_only_a_heartbeat_of_the_previous_node_shows_that_it_runs(message, is_he
     assert roster.on_message(message, UNHEARD_S / 2)
     roster.tick(UNHEARD_S, 1)
     assert (Unheard(previous.endpoint) not in roster.events) is is_heard
+
+
+def test_unanswered_call_is_repeated_later_while_the_broker_is_slow():
+    def calls_within(seconds, lag_s):
+        sent = []
+        roster = new_roster("a", sent.append, ReconnectTimes())
+        roster.lag.on_answer(lag_s)
+        roster.on_subscribed(0.0)
+        while roster.due_at < seconds:
+            roster.tick(roster.due_at, 1)
+        return sum(message.startswith(CALL) for message in sent)
+
+    assert calls_within(13, lag_s=0.001) == 7
+    assert calls_within(13, lag_s=4.0) == 2
 
 
 class LateLine(Line):

@@ -8,7 +8,7 @@ import threading
 
 import pytest
 
-from crdtpubsub import Config, Node
+from crdtpubsub import Config, DrainError, Node
 from crdtpubsub._protocol.engine.membership import redialer
 from crdtpubsub._runtime.io import addresses as place
 from crdtpubsub._transport.discovery import names
@@ -108,6 +108,21 @@ async def test_resolver_that_hangs_stalls_no_link(name_of, monkeypatch):
         assert name_of == "seed" or node.stats().counters["lookups_hung"]
 
 
+@async_test
+async def test_replicas_meet_soon_after_their_name_appears(table):
+    """The interval is longer than the test, so only the early retries can find the name."""
+    port, config = free_port(), Config(discovery_interval_s=600)
+    hosts = "127.0.0.2", "127.0.0.3", "127.0.0.4"
+    async with contextlib.AsyncExitStack() as stack:
+        seeds = [f"dns://fleet:{port}"]
+        replicas = [starting(f"tcp://{host}:{port}", seeds=seeds, config=config) for host in hosts]
+        for replica in replicas:
+            await stack.enter_async_context(replica)
+        await until(lambda: all(x.stats().counters.get("noted_unresolved") for x in replicas))
+        table["fleet"] = hosts
+        await until(lambda: all(len(linked(replica)) == 2 for replica in replicas))
+
+
 @pytest.mark.parametrize(
     ("call", "bind"),
     [
@@ -139,6 +154,16 @@ async def test_call_of_a_script_waits_for_a_lookup_that_failed(call, bind, table
                     await message.reply("read")
 
             await asyncio.gather(send(), serve())
+
+
+@pytest.mark.parametrize("call", ["flush", "drain"])
+@async_test
+async def test_flush_names_a_seed_that_never_resolves(call, table):
+    async with starting(seeds=["dns://fleet:7400"]) as script:
+        await until(lambda: script.stats().counters.get("noted_unresolved"))
+        await script.publish("news", "prices")
+        with pytest.raises(DrainError, match="dns://fleet:7400"):
+            await getattr(script, call)(timeout=0.2)
 
 
 @async_test
@@ -282,3 +307,22 @@ def test_hanging_names_delay_no_other_are_asked_once_and_are_limited(monkeypatch
         assert names.THREADS_MAX - 1 <= len(hanging()) <= names.THREADS_MAX  # "zebra" may have one
     finally:
         is_over.set()
+
+
+@async_test
+async def test_peer_that_advertises_a_name_is_found_at_its_new_address(table):
+    """No seed leads to the new address."""
+    port = free_port()
+    async with Node(LOOPBACK, config=QUICK) as here:
+        async with pod("127.0.0.1", port, here, name="first"):
+            await until(lambda: here.stats().counters.get("noted_unresolved") == 1)
+            table["pod.example"] = ("127.0.0.1",)
+            await until(lambda: linked(here) == {"first"})
+        table["pod.example"] = ("127.0.0.2",)
+        async with pod("127.0.0.2", port, here, name="second") as second:
+            await until(lambda: linked(here) == {"second"})
+            assert {x.endpoint for x in here.peers() if x.linked} == {f"tcp://pod.example:{port}"}
+            async with second.subscribe("room") as messages:
+                await here.wait_for("room", 1, timeout=20)
+                await here.publish("room", "hello")
+                assert (await messages.get(timeout=20)).data == "hello"

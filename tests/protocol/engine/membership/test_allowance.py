@@ -106,6 +106,20 @@ def test_reopened_scope_is_loaded_anew_once_a_minute(holder):
     assert holder.load() == MEMBERS
 
 
+def test_members_that_leave_after_a_load_leave_no_debt(holder):
+    holder.load()
+    holder.node.writer(holder.now).remove_seqs(APP, ME, (2, MEMBERS + 1))
+    holder.now += 2 * allowance.LOAD_MEASURED_S
+    assert holder.load([(1, 2)]) == 1
+
+
+def test_peer_that_is_limited_for_its_calls_can_still_load(holder):
+    for _ in range(2):
+        holder.receive(msg.Inspect(1, msg.CopiesRequest(APP, "room", ())))
+    assert holder.node.counters["over_budget"] == 1
+    assert holder.load() == MEMBERS
+
+
 def test_flood_of_pulls_measures_the_load_once(holder, monkeypatch):
     measured = []
     monkeypatch.setattr(allowance, "load_cost", lambda members, _: measured.append(members) or 0)

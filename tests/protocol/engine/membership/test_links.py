@@ -5,13 +5,16 @@ import random
 from crdtpubsub._protocol.engine import effects as ef
 from crdtpubsub._protocol.engine import events as ev
 from crdtpubsub._protocol.engine.engine import Engine
-from crdtpubsub._protocol.engine.membership import admission
-from crdtpubsub._protocol.engine.membership.redialer import SELF_DIAL_INTERVAL_S
+from crdtpubsub._protocol.engine.membership import admission, unverified
+from crdtpubsub._protocol.engine.membership.peers import Admitted, KnownPeer
+from crdtpubsub._protocol.engine.membership.redialer import SELF_DIAL_INTERVAL_S, Redialer
+from crdtpubsub._protocol.engine.membership.view_exchange import ViewExchange
 from crdtpubsub._protocol.engine.messaging.accounting import STRANGERS_MAX, Inbound
 from crdtpubsub._protocol.wire import messages as msg
 from crdtpubsub._protocol.wire.messages import ANYBODY
 from crdtpubsub.config import Config
 from crdtpubsub.names import DEFAULT_SCOPE, NodeId
+from tests.protocol.engine.crowd import at, node_id
 from tests.protocol.engine.helpers import (
     ME,
     OTHER,
@@ -179,6 +182,14 @@ def test_a_refusal_does_not_count_against_the_next_process_at_that_endpoint() ->
     assert msg.RelayedAck(7, OTHER, None, refused=True) not in sent(node)
 
 
+def test_a_node_known_only_by_its_id_is_dialled_once_its_endpoint_is_known() -> None:
+    node, worker = engine(), info_of(OTHER, "tcp://10.0.0.9:7400")
+    linked(node)
+    unverified.learn_indirectly(cluster_of(node), None, OTHER, PEER, 0.2)
+    node.receive(frame_from(PEER, msg.Nodes((worker,)), seq=2), 100, 0.2)
+    assert ef.Connect(worker.endpoint) in node.take()
+
+
 def test_a_scope_opened_during_the_handshake_is_announced_when_it_ends() -> None:
     """Otherwise `join(wait="all")` of the peer skips this node until a probe tells it."""
     node, peer = engine(), info_of(PEER, PEER_ENDPOINT)
@@ -261,3 +272,19 @@ def test_wrong_address_of_a_node_is_dropped_when_it_is_verified() -> None:
         frame_from(OTHER, msg.Welcome(nonce_on(node, info.endpoint), 8, info, ()), seq=1), 100, 0.4
     )
     assert ef.Disconnect("tcp://127.0.0.1:99") in node.take()
+
+
+def test_silent_new_node_gets_a_second_for_each_peer_before_a_redial() -> None:
+    cluster = engine().cluster
+    for number in range(20):
+        peer = node_id(number)
+        cluster.peers[peer] = KnownPeer(peer, info_of(peer, at(number)), Admitted(1))
+    link = cluster.links.connect(PEER_ENDPOINT)
+    link.on_connected(1, nonce=9, now=0, monotonic=0)
+    link.welcomes.reserve(0, repeated=False)  # even a starved node sends its first HELLO
+    redialer, times = Redialer(cluster, ViewExchange(cluster), lambda _: None, 0), []
+    for now in range(25):
+        cluster.out.clear()
+        redialer.tick(now)
+        times += [now for effect in cluster.out if isinstance(effect, ef.Redial)]
+    assert times == [20]

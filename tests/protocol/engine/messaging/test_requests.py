@@ -101,3 +101,12 @@ def test_invitations_of_a_peer_are_limited(here: Receiving) -> None:
     assert [counts for _, counts in answers] == [ACCEPTED] * 10 + [FULL] * 90
     assert len(here.node.names(DEFAULT_SCOPE)) == 10
     assert here.node.counters["over_budget"] == 90
+
+
+def test_peer_that_is_limited_for_its_pulls_can_still_invite(here: Receiving) -> None:
+    for number in range(1600):
+        here.node.writer(0.2).join(DEFAULT_SCOPE, "hall", f"user-{number}")
+    pulls = [msg.Pull(DEFAULT_SCOPE, here.node.cluster.me.node, (1, 1601), 1)] * 400
+    here.receive(*pulls)
+    assert here.node.counters["over_budget"] > 0
+    assert here.receive(invite(1)) == [(1, ACCEPTED)]

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from crdtpubsub._crdt.delta import Delta
 from crdtpubsub._crdt.memberset import MemberSet
 from crdtpubsub._protocol.engine import effects as ef
 from crdtpubsub._protocol.engine import events as ev
@@ -31,6 +32,7 @@ from tests.protocol.engine.helpers import (
     frame_from,
     info_of,
     linked,
+    nonce_on,
     sent,
 )
 
@@ -104,6 +106,26 @@ def reply_with(node: Engine, rows: tuple[msg.DigestEntry, ...]) -> None:
     stamp = max(record.stamp for record in sent(node) if isinstance(record, msg.Digest))
     reply = msg.Digest(DEFAULT_SCOPE, 1, rows, reply=True, stamp=stamp)
     node.receive(frame_from(PEER, reply, seq=2), 100, 0.4)
+
+
+@pytest.mark.parametrize("has_members", [False, True])
+def test_converged_waits_for_a_peer_that_has_not_met_a_node_with_members(has_members: bool) -> None:
+    node = engine()
+    linked(node)
+    other = info_of(OTHER, "tcp://127.0.0.1:3")
+    node.receive(frame_from(OTHER, msg.Hello(other, 7), to=msg.ANYBODY), 100, 0.2)
+    node.handle(ev.LinkUp(other.endpoint, 2), 0.2)
+    welcome = msg.Welcome(nonce_on(node, other.endpoint), 8, other, ())
+    node.receive(frame_from(OTHER, welcome, seq=1), 100, 0.2)
+    state = node.replication.scopes[DEFAULT_SCOPE]
+    assert OTHER in state.hashed_owners()
+    state.members.merge(Delta(OTHER, (1, 2), {"room": {"ann": 1}} if has_members else {}))
+    convergence = Convergence(SimpleNamespace(engine=node, clock=lambda: 0.4))
+    steps = convergence.converged(None)
+    next(steps)
+    reply_with(node, (state.gossip.entry(ME), state.gossip.entry(PEER)))
+    next(steps, None)
+    assert (PEER in convergence.differing) == has_members
 
 
 def test_unanswered_digests_back_off_up_to_a_minute():

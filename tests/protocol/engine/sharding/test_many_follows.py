@@ -122,3 +122,14 @@ def test_silent_owner_gets_a_limited_number_of_requests_and_later_all():
         assert len(site.requests) == REQUESTS_MAX
         site.exchange(3)
     assert site.follows.is_current(OWNER, 1)
+
+
+def test_request_to_a_former_owner_frees_its_place():
+    site = Site(REQUESTS_MAX + 2)
+    site.follows.ask_again(OWNER, site.rooms)
+    site.tick(1)
+    site.requests.clear()
+    site.vacated.update(site.rooms[:-1])
+    site.follows.recheck_owners(site.rooms)
+    site.tick(1)
+    assert [row.channel for request in site.requests for row in request.rows] == site.rooms[-1:]
