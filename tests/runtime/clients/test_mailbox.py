@@ -11,6 +11,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from crdtpubsub import Exit, Message
+from crdtpubsub._api.for_integrations import gap_of
 from crdtpubsub._protocol.engine.effects import GapCause
 from crdtpubsub._runtime.clients.gap_mark import MERGED_CHANNELS_MAX, OVERFLOW_GAP, GapMark
 from crdtpubsub._runtime.clients.mailbox import (
@@ -22,7 +23,11 @@ from crdtpubsub._runtime.clients.mailbox import (
 from crdtpubsub._runtime.clients.message import Run
 from crdtpubsub._util.concurrency.core_lock import CoreLock
 from tests.contract.helpers import SENDER
+from tests.support.coroutines import async_test
+from tests.support.delivery_faults import signal_pause_gap
 from tests.support.gaps import GAP
+from tests.support.internals import mailbox_of
+from tests.support.nodes import nodes
 
 
 def numbered(number):
@@ -255,6 +260,29 @@ def reported_for(items):
 )
 def test_only_adjacent_gaps_merge(queued, expected):
     assert reported_for(queued) == expected
+
+
+@pytest.mark.net
+@pytest.mark.parametrize("is_read", [False, True])
+@pytest.mark.parametrize("overflow", ["drop_oldest", "drop_newest", "close"])
+@async_test
+async def test_overflow_after_another_gap_has_its_own_cause(overflow, is_read):
+    async with nodes(1) as [node]:
+        gaps = []
+        client = node.client(
+            max_pending=1, overflow=overflow, on_gap=lambda: gaps.append(gap_of(client))
+        )
+        mailbox = mailbox_of(client)
+        await client.join("room")
+        signal_pause_gap(node)
+        if is_read:
+            assert mailbox.take() is None
+            assert gaps == [PAUSE]
+        node.publish_nowait("room", 1)
+        node.publish_nowait("room", 2)
+        assert mailbox.take() is not None
+        assert mailbox.take() is None
+        assert gaps[-1] == OVERFLOW_GAP
 
 
 def test_gap_of_too_many_channels_concerns_all():
