@@ -83,6 +83,7 @@ assert len(of_node) > 1
 for name in sys.argv[1:]:
     gate = pause_io_thread(node._node._runtime)  # a thread that awaits the GIL would hang the child
     if (pid := ctypes.PyDLL(None).fork()) == 0:
+        ctypes.pythonapi._PyParkingLot_AfterFork()  # as `UwsgiSupport` does, after its pause
         signal.alarm(30)
         globals()[name]()
         assert not of_node & open_files(), name
