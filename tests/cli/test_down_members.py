@@ -95,8 +95,10 @@ def test_long_lists_arrive_whole(site):
 def test_sharded_members_are_listed_if_a_node_has_them(site, holder):
     games = site.healthy.scope("games", sharded=holder != "full")
     site.worker.scope("games", sharded=True).client("ann").join("room", wait="all")
-    if holder != "none":
-        games.wait_for("room", timeout=WITHIN_S)
-    done = site.members_while_hidden("--json", "--scope", "games")
+    with ExitStack() as stack:
+        if holder != "none":
+            stack.enter_context(games.watch("room"))  # or a sharded node would forget the list
+            games.wait_for("room", timeout=WITHIN_S)
+        done = site.members_while_hidden("--json", "--scope", "games")
     assert ids(done) == ([] if holder == "none" else [("ann", True)])
     assert (UNKNOWN in done.stderr) == (holder == "none"), done

@@ -299,10 +299,11 @@ def test_services_with_a_shared_volume_have_an_init_process() -> None:
 
 @pytest.mark.net
 @pytest.mark.skipif(tools.missing("tini") is not None, reason=tools.missing("tini") or "")
+@pytest.mark.root
 def test_sigterm_ends_a_container_whose_program_has_no_handler_yet() -> None:
     container = ["unshare", "--pid", "--kill-child"]
-    if os.geteuid() or subprocess.run([*container, "true"], check=False).returncode:
-        pytest.skip("namespaces need root")
+    if subprocess.run([*container, "true"], check=False).returncode:
+        pytest.skip("this machine allows no PID namespace")
     program = "import signal; print(flush=True); signal.pause()"
     command = [*container, *image_command()[:-2], sys.executable, "-c", program]
     with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
@@ -318,6 +319,7 @@ def test_sigterm_ends_a_container_whose_program_has_no_handler_yet() -> None:
 @pytest.mark.nightly
 @pytest.mark.net
 @pytest.mark.skipif(tools.missing("tini") is not None, reason=tools.missing("tini") or "")
+@pytest.mark.root
 @pytest.mark.skipif(netns.missing() is not None, reason=netns.missing() or "")
 @pytest.mark.parametrize("platform", PLATFORMS)
 @async_test

@@ -74,4 +74,4 @@ def test_no_test_module_imports_another() -> None:
     importing = re.compile(r"^from tests\S* import .*\btest_|^from tests\S*\.test_", re.MULTILINE)
     paths = files_in(ROOT / "tests")
     found = [path.name for path in paths if importing.search(path.read_text("utf-8"))]
-    assert found == ["test_last_release.py"]  # in the text of an example
+    assert found == []

@@ -42,13 +42,13 @@ def test_right(number):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "summary"),
-    [((), "4 skipped"), (("--require-tools",), "1 failed, 2 skipped, 1 error")],
+    [((), "4 skipped"), (("--require-tools",), "3 failed, 1 error")],
     ids=["a contributor", "a machine that has all tools"],
 )
 def test_missing_tools(tmp_path: Path, options: tuple[str, ...], summary: str) -> None:
     output = run_pytest(tmp_path, TESTS, *options)
     assert summary in output
-    assert [line for line in output.splitlines() if "root" in line] == ["skipped 2: needs root"]
+    assert ("must have the mark `root`" if options else "skipped 2: needs root") in output
 
 
 @needs_unix("/usr/sbin")

@@ -8,7 +8,13 @@ import pytest
 from tests.project.pages import ROOT, snippets
 from tests.support.waiting import wait_until
 
-MARKS = [pytest.mark.nightly, pytest.mark.outside, pytest.mark.net, pytest.mark.timeout(1200)]
+MARKS = [
+    pytest.mark.nightly,
+    pytest.mark.outside,
+    pytest.mark.net,
+    pytest.mark.root,
+    pytest.mark.timeout(1200),
+]
 
 EXAMPLES = ROOT / "examples"
 REGISTRY = "localhost:5000"

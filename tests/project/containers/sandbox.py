@@ -145,8 +145,6 @@ def sandbox(home, path):
 
 
 def skip_unless_possible():
-    if os.geteuid() != 0:
-        skip("the test needs root")
     for tool in ("apt-get", "dpkg", "ip", "iptables", "nsenter", "openssl", "unshare"):
         if shutil.which(tool) is None:
             skip(f"{tool} is missing")

@@ -89,6 +89,7 @@ async def open_shop(directory: Path) -> AsyncIterator[Shop]:
 
 @pytest.mark.nightly
 @pytest.mark.net
+@pytest.mark.root
 @async_test
 async def test_paused_worker_drops_its_stale_price(tmp_path: Path) -> None:
     async with open_shop(tmp_path) as shop:
@@ -101,6 +102,7 @@ async def test_paused_worker_drops_its_stale_price(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.net
+@pytest.mark.root
 @pytest.mark.parametrize(
     "others",
     [("one", "cron"), pytest.param(("cron",), marks=pytest.mark.nightly)],
