@@ -1,1 +1,1 @@
-"""The tests. `python -m tests` runs the quick ones, `--medium` and `--slow` the others."""
+"""The tests. `python -m tests` runs the quick ones, and `--rest` the others."""

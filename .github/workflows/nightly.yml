@@ -11,7 +11,8 @@ permissions:
 jobs:
   linux:
     name: ${{ matrix.part }}
-    runs-on: ubuntu-latest
+    # The part `platforms` fails on a machine without cgroup v1.
+    runs-on: ${{ matrix.part == 'platforms' && vars.PLATFORMS_RUNNER || 'ubuntu-latest' }}
     timeout-minutes: 60
     strategy:
       fail-fast: false # each part has its own verdict
@@ -25,6 +26,9 @@ jobs:
         with:
           fetch-depth: 0 # some tests run the last release
           persist-credentials: false
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       - uses: mamba-org/setup-micromamba@v2 # some tests fetch programs from conda-forge
         with:
           micromamba-binary-path: /usr/local/bin/micromamba

@@ -26,6 +26,9 @@ jobs:
         with:
           fetch-depth: 0 # some tests run the last release
           persist-credentials: false
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       - run: .ci/run
 
   portable:

@@ -10,6 +10,7 @@ from typing import Final
 
 import pytest
 
+from tests.conftest import NIGHTLY
 from tests.project.pages import BLOCK, REPLACED_VARIABLE, blocks, output_of
 from tests.support.forking import python
 from tests.support.releases import ROOT, extract
@@ -68,9 +69,11 @@ def run_tests_of(replaced):
         starting = {x for x, text in tests.items() if "programs(" in text and f'"{page}"' in text}
         assert starting, f"no test starts the programs of {page}"
         files |= starting - {ROOT / "tests/project/test_docs.py"}
+    # Some of these tests need packages that only the nightly run installs.
+    options = ["-m", "nightly or not nightly"] if NIGHTLY else []
     env = {x: value for x, value in os.environ.items() if not re.match("PYTEST_|HYPOTHESIS_", x)}
     return subprocess.run(
-        [sys.executable, "-m", "pytest", "-qx", "--tb=short", *sorted(files)],
+        [sys.executable, "-m", "pytest", "-qx", "--tb=short", *options, *sorted(files)],
         cwd=ROOT,
         env=env | {REPLACED_VARIABLE: json.dumps(replaced)},
         check=False,

@@ -32,12 +32,6 @@ def missing_parts(caplog: pytest.LogCaptureFixture) -> Iterator[Callable[[], lis
 
 
 @pytest.fixture
-def no_pipes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Have subscribers wait for answers, although their nodes use local discovery."""
-    monkeypatch.setattr("crdtpubsub._runtime.io.addresses.HAS_PIPES", False)
-
-
-@pytest.fixture
 def retry_delay_s(monkeypatch: pytest.MonkeyPatch) -> float:
     """Shorten the wait before the second repeat of a failed job, and return it."""
     monkeypatch.setattr("crdtpubsub._protocol.delivery.jobs.table.RETRY_DELAY_S", 0.3)

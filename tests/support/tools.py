@@ -15,8 +15,8 @@ import pytest
 
 from tests.support.network import in_machine_network
 
-MISSING: Final = ("is not installed", "could not import")  # ours, and that of `importorskip`
-"""How the reason of a skip names a tool that is missing."""
+MISSING: Final = ("is not installed", "could not import", "no container starts here")
+"""How the reason of a skip names something that is missing. The second is that of `importorskip`."""
 
 PACKAGES: Final = {
     "curl": "apt-get install curl",

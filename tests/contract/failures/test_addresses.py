@@ -10,7 +10,7 @@ from textwrap import dedent
 import pytest
 
 from tests.support import tools
-from tests.support.processes.cluster import ROOT
+from tests.support.releases import ROOT
 
 pytestmark = [pytest.mark.net, pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(90)]
 

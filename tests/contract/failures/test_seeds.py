@@ -16,7 +16,7 @@ from tests.support.coroutines import async_test
 from tests.support.lines import Line
 from tests.support.nodes import WAIT_S
 from tests.support.ports import free_port
-from tests.support.processes.cluster import ROOT
+from tests.support.releases import ROOT
 
 pytestmark = [pytest.mark.net, pytest.mark.slow]
 
@@ -100,6 +100,7 @@ def in_own_network(preparation, program):
 
 
 @pytest.mark.parametrize("preparation", UNDIALABLE.values(), ids=UNDIALABLE)
+@pytest.mark.root
 def test_no_call_waits_for_an_undialable_seed(preparation):
     # A wait that ends by its timeout makes `met` warn, and `flush` raise.
     in_own_network(
@@ -118,6 +119,7 @@ def test_no_call_waits_for_an_undialable_seed(preparation):
     )
 
 
+@pytest.mark.root
 def test_seed_gets_the_first_messages_once_it_has_a_route():
     in_own_network(
         "sh('ip address add 10.8.0.1/32 dev lo')",
@@ -133,6 +135,7 @@ def test_seed_gets_the_first_messages_once_it_has_a_route():
     )
 
 
+@pytest.mark.root
 def test_peer_whose_route_is_lost_gets_its_messages_afterwards():
     in_own_network(
         "sh('ip address add 10.8.0.1/32 dev lo; ip address add 10.9.0.9/32 dev lo')",

@@ -59,7 +59,7 @@ async def test_unacknowledged_job_is_repeated_after_its_node_closes(setup):
 async def test_job_fails_if_its_message_is_dropped_without_an_ack(
     setup, is_closed, monkeypatch, caplog
 ):
-    monkeypatch.setattr("crdtpubsub._runtime.io.thread.CHECK_DROPPED_S", 0.0)
+    monkeypatch.setattr("crdtpubsub._runtime.io.thread.CHECK_DROPPED_S", 0.0)  # check at once
     async with setup.scopes(2) as [publisher, home]:
         jobs = await worker(home, auto_ack=False)
         await publish(publisher, "kept", "dropped")

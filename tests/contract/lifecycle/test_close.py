@@ -14,7 +14,7 @@ from tests.support.forking import python
 from tests.support.lines import Line
 from tests.support.nodes import PATIENT, WAIT_S, joined, message, nodes, until
 from tests.support.ports import free_port
-from tests.support.processes.cluster import ROOT
+from tests.support.releases import ROOT
 from tests.support.staged_nodes import set_close_limit
 
 pytestmark = pytest.mark.net

@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from tests.contract.lifecycle.programs import COUNT, expecting_bursts
-from tests.support.processes.cluster import ROOT
+from tests.support.releases import ROOT
 from tests.support.systems import needs_linux
 
 pytestmark = [pytest.mark.net, pytest.mark.slow, needs_linux("forked workers")]

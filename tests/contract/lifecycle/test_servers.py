@@ -18,7 +18,7 @@ from tests.support.coroutines import async_test
 from tests.support.forking import python
 from tests.support.nodes import WAIT_S, until
 from tests.support.ports import free_port
-from tests.support.processes.cluster import ROOT
+from tests.support.releases import ROOT
 from tests.support.systems import needs_linux
 
 pytest.importorskip("uvicorn", reason="uvicorn is not installed: pip install -e '.[dev]'")

@@ -11,8 +11,8 @@ from tests.contract.messages.helpers import ANY_PORT, warnings_in
 from tests.support.coroutines import async_test
 from tests.support.forking import python
 from tests.support.nodes import WAIT_S, joined, wait_until
-from tests.support.processes.cluster import ROOT
 from tests.support.processes.remote import Remote, network
+from tests.support.releases import ROOT
 
 pytestmark = pytest.mark.net
 

@@ -16,7 +16,7 @@ from crdtpubsub import Config, Node, NodeId, NotSeenError, Peer, SyncNode
 from tests.support.coroutines import async_test
 from tests.support.faults import stalled
 from tests.support.nodes import WAIT_S, nodes
-from tests.support.processes.cluster import ROOT
+from tests.support.releases import ROOT
 
 pytestmark = pytest.mark.net
 

@@ -11,7 +11,7 @@ from tests.conftest import NIGHTLY
 from tests.support.forking import python
 from tests.support.nodes import WAIT_S
 from tests.support.ports import free_port
-from tests.support.processes.cluster import ROOT
+from tests.support.releases import ROOT
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(300)]
 

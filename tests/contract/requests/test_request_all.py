@@ -8,8 +8,8 @@ import pytest
 from crdtpubsub import Config, Message, NoMembersError, RemoteError, SyncNode, UnreachableError
 from crdtpubsub.coordination import request_all
 from tests.support.ports import free_port
-from tests.support.processes.cluster import ROOT
 from tests.support.processes.workers import Worker
+from tests.support.releases import ROOT
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(180), pytest.mark.slow]

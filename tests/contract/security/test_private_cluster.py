@@ -13,7 +13,7 @@ import pytest_crdtpubsub
 from crdtpubsub import ConfigError, SyncNode
 from crdtpubsub.testing import private_cluster
 from tests.support.nodes import WAIT_S
-from tests.support.processes.cluster import ROOT
+from tests.support.releases import ROOT
 from tests.support.systems import needs_unix
 
 pytestmark = pytest.mark.net

@@ -16,7 +16,7 @@ from tests.contract.setups import also_on, not_on
 from tests.support.coroutines import async_test
 from tests.support.forking import python
 from tests.support.nodes import Resources
-from tests.support.processes.cluster import ROOT
+from tests.support.releases import ROOT
 from tests.support.waiting import WAIT_S, until
 
 pytestmark = pytest.mark.net

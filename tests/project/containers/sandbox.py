@@ -56,7 +56,6 @@ exec catatonit -- cat
 
 
 def skip(reason):
-    """`--require-tools` accepts this skip."""
     pytest.skip(f"no container starts here: {reason}")
 
 
