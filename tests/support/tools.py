@@ -16,7 +16,7 @@ import pytest
 from tests.support.network import in_machine_network
 
 MISSING: Final = ("is not installed", "could not import", "no container starts here")
-"""How the reason of a skip names something that is missing. The second is that of `importorskip`."""
+"""How the reason of a skip names something that is missing. `importorskip` uses the second."""
 
 PACKAGES: Final = {
     "curl": "apt-get install curl",
