@@ -1,12 +1,14 @@
 """A network namespace for the tests, with only loopback.
 
-A node dials every address that it learns, also one with a flipped bit. So a process that has the
-right runs all its tests in a namespace of its own. Without the right, the tests that corrupt or
-invent addresses, or listen on all interfaces, are skipped: they use `private_network`.
+A node dials every address that it learns, also one with a flipped bit, or the port of a dead peer
+that a parallel test has got meanwhile. So a process that has the right runs all its tests in a
+namespace of its own. Without the right, the tests that corrupt or invent addresses, or listen
+on all interfaces, are skipped: they use `private_network`.
 
 A namespace belongs to a thread, and to the threads and processes that it starts afterwards.
 """
 
+import ctypes
 import os
 import socket
 import struct
@@ -23,6 +25,8 @@ if sys.platform == "linux":
 
 SIOCSIFFLAGS: Final = 0x8914
 IFF_UP: Final = 1
+PR_CAP_AMBIENT: Final = 47
+PR_CAP_AMBIENT_CLEAR_ALL: Final = 4
 NAMESPACE: Final = "/proc/thread-self/ns/net"
 
 
@@ -39,6 +43,10 @@ def isolate() -> int | None:
         return None
     with socket.socket() as control:
         fcntl.ioctl(control, SIOCSIFFLAGS, struct.pack("16sH22x", b"lo", IFF_UP))
+    # `.ci/run` lends an ordinary user the right. The processes that tests start must not get it.
+    ctypes.CDLL(None).prctl(
+        PR_CAP_AMBIENT, *map(ctypes.c_ulong, (PR_CAP_AMBIENT_CLEAR_ALL, 0, 0, 0))
+    )
     return machine
 
 
