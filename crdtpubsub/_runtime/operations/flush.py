@@ -81,19 +81,39 @@ class Flush:
     def __init__(self, core: Core, *, later: bool = False) -> None:
         """Track the messages that were published so far; with `later`, also all that follow."""
         self._core = core
+        self._result: Missing | None = None
         self._backlog = core.dispatcher.backlog(later=later)
 
     def is_settled(self) -> bool:
-        core = self._core
-        core.status.check()
-        return core.read(lambda: self._backlog.is_settled() and not _expects_reconnects(core))
+        self._core.status.check()
+        return self._core.read(self._is_settled)
+
+    def settle(self) -> bool:
+        """Like `is_settled`, but if so, also fix the result of `end`.
+
+        A job that has a backup can be lent a moment later, and is then unconfirmed again.
+        """
+
+        def fix_result() -> bool:
+            if self._result is None and self._is_settled():
+                self._result = self._missing()
+            return self._result is not None
+
+        self._core.status.check()
+        return self._core.read(fix_result)
+
+    def _is_settled(self) -> bool:
+        return self._backlog.is_settled() and not _expects_reconnects(self._core)
+
+    def _missing(self) -> Missing:
+        return with_names(self._core, self._backlog.undelivered())
 
     def end(self) -> Missing:
         """Stop tracking; return the messages that are lost or unacknowledged."""
 
         def close_backlog() -> Missing:
             self._backlog.close()
-            return with_names(self._core, self._backlog.undelivered())
+            return self._missing() if self._result is None else self._result
 
         missing = self._core.mutate(close_backlog)
         self._core.reporter.log_returned()
