@@ -104,6 +104,7 @@ def test_hung_worker_is_reported_until_it_resumes_or_dies(workers, bind, sharded
         scope, seeds = node.scope("app", sharded=sharded), [node.endpoint] if bind else []
         workers.append(Worker(ROOT, 0, [bind, sharded], seeds, HANGING))
         scope.wait_for("work", timeout=60)
+        scope.converged(timeout=60)  # the worker's other channel may be announced later
         workers[0].signal(signal.SIGSTOP)
         wait_until(lambda: not scope.members("work"), timeout=30, poll_s=0.01)
         assert outcomes(scope) == {"worker": UnreachableError}
