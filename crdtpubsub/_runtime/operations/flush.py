@@ -81,26 +81,26 @@ class Flush:
     def __init__(self, core: Core, *, later: bool = False) -> None:
         """Track the messages that were published so far; with `later`, also all that follow."""
         self._core = core
-        self._result: Missing | None = None
+        self._recorded_missing: Missing | None = None
         self._backlog = core.dispatcher.backlog(later=later)
 
     def is_settled(self) -> bool:
         self._core.status.check()
         return self._core.read(self._is_settled)
 
-    def settle(self) -> bool:
-        """Like `is_settled`, but if so, also fix the result of `end`.
+    def record_if_settled(self) -> bool:
+        """Return whether the wait is over. If so, record what `end` will report.
 
         A job that has a backup can be lent a moment later, and is then unconfirmed again.
         """
 
-        def fix_result() -> bool:
-            if self._result is None and self._is_settled():
-                self._result = self._missing()
-            return self._result is not None
+        def check_and_record() -> bool:
+            if self._recorded_missing is None and self._is_settled():
+                self._recorded_missing = self._missing()
+            return self._recorded_missing is not None
 
         self._core.status.check()
-        return self._core.read(fix_result)
+        return self._core.read(check_and_record)
 
     def _is_settled(self) -> bool:
         return self._backlog.is_settled() and not _expects_reconnects(self._core)
@@ -113,7 +113,9 @@ class Flush:
 
         def close_backlog() -> Missing:
             self._backlog.close()
-            return self._missing() if self._result is None else self._result
+            if self._recorded_missing is not None:
+                return self._recorded_missing
+            return self._missing()
 
         missing = self._core.mutate(close_backlog)
         self._core.reporter.log_returned()

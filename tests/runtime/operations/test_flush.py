@@ -18,7 +18,7 @@ async def test_job_that_is_lent_after_the_wait_is_not_missing():
         await here.publish("jobs", 1)
         flush = runtime_of(here).begin_flush()
         runtime_of(here).request_acks()
-        await until(flush.settle)  # the job has a backup
+        await until(flush.record_if_settled)  # the job has a backup
         hold(here, there, held=True)
         reading = asyncio.ensure_future(jobs.get())
         await until(lambda: not flush.is_settled())  # its loan is unconfirmed
